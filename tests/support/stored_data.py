@@ -358,7 +358,7 @@ def declared_fields():
     """Return format -> the fields of the classes that it stores, at any depth."""
     from flwr_gossip.addons.resume.client import state_store as shelf
     from flwr_gossip.addons.resume.own_state import state_files
-    from flwr_gossip.addons.resume.server import journal
+    from flwr_gossip.addons.resume.server import journal, summed_round
     from flwr_gossip.addons.resume.supervised import notes
     from flwr_gossip.addons.secure.client import ledger
     from flwr_gossip.server_free.arrays import model_files
@@ -373,7 +373,7 @@ def declared_fields():
     # The plan in a run folder has its own format.
     config = msgspec.defstruct("Config", list(reader.RunConfig.__dataclass_fields__))
     stored = {
-        "checkpoint": [journal.RunHeader, journal.Entry],
+        "checkpoint": [journal.RunHeader, journal.Entry, summed_round.SavedRound],
         "run folder": [config, rows.Row],
         "saved model": [saved_models.ModelInfo],
         "model file": [model_files._Header, model_files._Layout, store._About],

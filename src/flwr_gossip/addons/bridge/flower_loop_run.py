@@ -344,7 +344,7 @@ class FlowerLoopRun:
         """Return the node ids to offer to the strategy, in the order of Flower's ``online`` ids.
 
         Absent members are added if the strategy would otherwise wait for them forever, or if a plan
-        says who trains.
+        says who trains. A replayed round has the nodes that it had in the earlier run.
         """
         run, roster = self.run, self.run.roster
         members = {member.node_id: node for node, member in enumerate(roster.members)}
@@ -357,6 +357,9 @@ class FlowerLoopRun:
         offered = [id for id in online if members.get(id) not in roster.removed]
         offered = [id for id in offered if id not in run.planner.arrivals.requests.refusing]
         offered = [id for id in offered if admits or id in members]
+        if replay := run.checkpointer.replay:  # a reproducible sample is then the same
+            earlier = [roster.members[node].node_id for node in replay.record.node_ids]
+            offered = list(dict.fromkeys([*(id for id in offered if id in earlier), *earlier]))
         present = set(offered)
         absent = sorted(members.keys() - present, key=lambda id: members[id] in roster.removed)
         if not run.spec.orders_models:
@@ -411,6 +414,21 @@ class FlowerLoopRun:
             num_active,
         )
         warn_once(self.arguments.warned, "sample", text, *details, level=level)
+
+    def readdressed(self, node_ids: Sequence[int]) -> list[tuple[int, int]]:
+        """Return the index and the recipient of each train message to send; they are for these ids.
+
+        A replayed round goes to its earlier recipients, even if the strategy now samples others.
+        A recipient without a message gets the first one.
+        """
+        replay, members = self.run.checkpointer.replay, self.run.roster.members
+        if not (replay and node_ids):
+            return list(enumerate(node_ids))
+        indices: dict[int, list[int]] = {}
+        for index, id in enumerate(node_ids):
+            indices.setdefault(id, []).append(index)
+        earlier = [members[node].node_id for node in replay.record.addressed]
+        return [(indices[id].pop(0) if indices.get(id) else 0, id) for id in earlier]
 
     def train(self, round: int, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
         """Return the replies to the messages of a round."""

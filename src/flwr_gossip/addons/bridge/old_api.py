@@ -559,6 +559,12 @@ class _Run:
         ):
             model = self._for_project(parameters)
             pairs = list(method(server_round=round, parameters=model, client_manager=manager) or [])
+            if not evaluating and self._checkpointer.replay:
+                proxies = {
+                    proxy.node_id: proxy for proxy in self.server.client_manager().all().values()
+                }
+                recipients = flower_run.readdressed([proxy.node_id for proxy, _ in pairs])
+                pairs = [(proxies[id], pairs[index][1]) for index, id in recipients]
         header = Header(MessageType.EVALUATE if evaluating else MessageType.TRAIN, str(round))
         contents = {id(ins.parameters.tensors): ins.parameters.tensors for _, ins in pairs}
         models = {key: flower_run.rounds.for_loop(tensors) for key, tensors in contents.items()}

@@ -178,6 +178,8 @@ class StrategyGrid:
             flower_run.reach(round)
             self.latest_round = round
         if is_round and flower_run.is_due(round):
+            recipients = flower_run.readdressed([m.metadata.dst_node_id for m in train])
+            train = [_addressed_to(id, train[index]) for index, id in recipients]
             replies += flower_run.train(round, self._to_sent(train), _deadline(train, timeout))
         else:
             replies += [None] * len(train)
@@ -227,6 +229,14 @@ def _kind(message: Message) -> str:
     # Projects also use actions such as "train.statistics" that only query the nodes.
     has_model = model_key(message.content, "") is not None
     return kind if has_model and kind in (MessageType.TRAIN, MessageType.EVALUATE) else ""
+
+
+def _addressed_to(node_id: int, message: Message) -> Message:
+    """Return the message, or a copy of it if it is for another node."""
+    metadata = message.metadata
+    if metadata.dst_node_id == node_id:
+        return message
+    return Message(message.content, node_id, metadata.message_type, group_id=metadata.group_id)
 
 
 def _deadline(messages: list[Message], timeout: float | None) -> float:

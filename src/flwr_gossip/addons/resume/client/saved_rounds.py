@@ -40,7 +40,7 @@ from .state_store import RoundLog, page_slot
 PAGE_BYTES = 32 << 10
 """The index is written in each round, so its rounds move to a page once they are this large."""
 
-_MEAN_KINDS = (Kind.HALF_STEP, Kind.ORDERED)
+_MEAN_KINDS = (Kind.HALF_STEP, Kind.ORDERED, Kind.SEALED)
 
 _Encoded = tuple[tuple[int, bytes], ...]
 

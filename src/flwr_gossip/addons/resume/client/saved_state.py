@@ -88,7 +88,9 @@ class SavedState(StateSaver):
 
     def _restore(self, peer: str, context: RunContext, round: int, return_s: float = 10.0) -> None:
         ref = self._ref
-        if ref and ref.is_of(context) and ref.process == this_process():
+        # A replayed round has no order to train, which would have restored the state after it.
+        is_behind = ref and ref.round <= context.resumed < min(round, context.adopted)
+        if ref and ref.is_of(context) and ref.process == this_process() and not is_behind:
             self._ref = structs.replace(ref, round=round, context=context, peer=peer)
             return
         with connect(peer, context, return_s=return_s) as peer_client:

@@ -34,6 +34,7 @@ from flwr_gossip.server_free.support.names import node_name
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.values.order import SegmentOrder, Task, UserRecords
 from flwr_gossip.strategies.values.spec import new_key
+from flwr_gossip.strategies.values.summed_round import Replay
 
 from .checkpoint import Checkpoint
 from .saved_run import SavedRun
@@ -52,6 +53,8 @@ class Adoption:
     checkpoint: Checkpoint
     work: FinishedWork | None = None
     """The work that the next order adopts, if that order is the same as the earlier run's."""
+    replay: Replay | None = None
+    """With such work, the record that replaces the training of a server-directed round."""
     _survey: Survey | None = None
 
     def connect(self) -> None:
@@ -67,7 +70,11 @@ class Adoption:
         self._count_unreported(saved, survey)
         order = saved.adoptable if run.spec.adopted else None
         work_or_reason: FinishedWork | str = ""
-        if order:
+        if order and saved.summed:
+            self.replay = saved.summed.replay(survey)
+            summed = FinishedWork(order, order.last, frozenset(), is_summed=True)
+            work_or_reason = summed if self.replay else "no site has finished their masked sum"
+        elif order:
             plan = run.state.plan.with_live(order.first, order.live)
             work_or_reason = finished_work(plan, order, survey, saved.examples, run.spec)
         if isinstance(work_or_reason, FinishedWork):
@@ -84,7 +91,8 @@ class Adoption:
         contents = contents_of(plan, order, records, run.spec.settings.arrayrecord_key)
         contents += ".masked" if run.spec.is_masked else ""  # the sites store other models then
         live = plan.live_in(order.first) or tuple(range(plan.num_nodes))
-        work, self.work = self.work, None
+        work = self.work
+        self.work = self.replay = None
         if work and saved and work.order.contents != contents and not work.is_summed:
             self._go_back(saved, _difference(work.order, order))
             work = None

@@ -12,7 +12,7 @@ sites have finished since are *adopted* (reused); see :mod:`.adoption`.
 - They are trained again if the new run orders another config, model or set of nodes, if most of
   those trainings had failed, if a needed model is gone, or if ClientApps with a ``choco:`` codec
   died in the middle of a segment. The log gives the reason. A simulation always trains them again.
-- A masked round is trained again only if no site has its mean.
+- A masked round is trained again only if no site has its mean; see :mod:`.summed_round`.
 - Sites that still train for the earlier run stop within two rounds, or three quick ones.
   ``join_timeout`` counts only from then on.
 - A resume need not wait until Flower has noticed that the old run is dead. Peers refuse its clients
@@ -81,6 +81,7 @@ from flwr_gossip.strategies.values.outcome import (
     merged,
 )
 from flwr_gossip.strategies.values.spec import RunSpec
+from flwr_gossip.strategies.values.summed_round import SummedRound
 
 from .journal import (
     Abandoned,
@@ -94,10 +95,11 @@ from .journal import (
     run_identity,
 )
 from .saved_run import INITIAL, SavedRun, mean_file, read_run
+from .summed_round import SUMMED_ROUND, write_round
 
 _JOURNAL = "run.jsonl"
 _FILES = (
-    *(_JOURNAL, INITIAL, mean_file("*")),
+    *(_JOURNAL, INITIAL, mean_file("*"), SUMMED_ROUND),
     *("state/*.json", "state/*.arrays", "peer/.lock", "peer/*/"),
 )
 _WAIT_S = 10.0
@@ -180,6 +182,7 @@ class Checkpoint:
     def go_back(self) -> int:
         """Roll back the unfinished order; return the run number that makes the peers drop it."""
         with self._required():
+            (self.folder / SUMMED_ROUND).unlink(missing_ok=True)
             self._append(Abandoned())
             self._append(Resumption(self._run_no + 1))
         self._run_no += 1
@@ -189,6 +192,14 @@ class Checkpoint:
         """Let a resumed run train the current segment again, after an error or a change of form."""
         with suppress(OSError):  # that error, or the segment's own, is the one to report
             self._append(Abandoned())
+
+    def write_ahead(self, record: SummedRound) -> None:
+        """Save the record of a round with masked sums, if a resumed run could replay it."""
+        if merged(ModelChange, self._unsaved).reshaped:  # the checkpoint has the former form
+            self.abandon_order()
+        elif record.round == self.round + 1:
+            with suppress(OSError):  # the segment's end meets the same error, and reports it
+                write_round(self.folder, record, self._unsaved)
 
     def weigh_equally(self) -> None:
         """Correct the header of a run whose strategy turns out to take a plain mean."""
@@ -272,6 +283,7 @@ class Checkpoint:
         self._unsaved = []
         self.round = last
         self._plan = plan
+        (self.folder / SUMMED_ROUND).unlink(missing_ok=True)
         if served:  # only now that the journal names the new model can the old one go
             self._delete_means_except(served.round)
 

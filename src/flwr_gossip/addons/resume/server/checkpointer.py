@@ -28,6 +28,7 @@ from flwr_gossip.strategies.control.grid import Hooks, intercepting
 from flwr_gossip.strategies.loop.training_run import Checkpointer, TrainingRun
 from flwr_gossip.strategies.values.order import SegmentOrder, UserRecords
 from flwr_gossip.strategies.values.outcome import Change, HistoryMethod, MetricChange
+from flwr_gossip.strategies.values.summed_round import Replay, SummedRound
 
 from .adoption import Adoption
 from .checkpoint import Checkpoint
@@ -63,6 +64,16 @@ class RunCheckpointer(Checkpointer):
     def unfinished(self) -> SegmentOrder | None:
         """The order of the earlier run whose rounds the next one is to adopt."""
         return self._adoption.work.order if self._adoption and self._adoption.work else None
+
+    @property
+    def replay(self) -> Replay | None:
+        """The earlier run's record of the next round, if that must not be trained again."""
+        return self._adoption.replay if self._adoption else None
+
+    def write_ahead(self, record: SummedRound) -> None:
+        """Save the record of the current round, before its latest sum is ordered."""
+        if self._checkpoint:
+            self._checkpoint.write_ahead(record)
 
     def add(self, change: Change) -> None:
         """Pass a change on to the checkpoint."""

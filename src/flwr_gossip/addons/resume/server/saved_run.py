@@ -59,6 +59,7 @@ from .journal import (
     run_identity,
 )
 from .previous_order import ending_order
+from .summed_round import SavedRound, read_round
 from .weights import lacks_most, missing_text, weights_of
 
 INITIAL = "initial.model"
@@ -88,6 +89,8 @@ class SavedRun:
     """The last order, if it has no outcome."""
     adoptable: SegmentOrder | None
     """``unfinished``, if it is the only such order and the sites have saved its rounds."""
+    summed: SavedRound | None
+    """The record of its round, if a strategy has ordered masked sums. It is then ``adoptable``."""
     caller: Caller | None
     """The credentials and peer addresses of the latest run of a deployment."""
     written: float
@@ -202,8 +205,13 @@ class SavedRun:
             "process": connected.process,
             "simulated": connected.simulated,
         }
+        # In a replayed round, the strategy must recognize the absent nodes too.
+        earlier = self.summed.record.node_ids if self.summed else {}
+        taken = {member.node_id for member in joined.values()}
+        ids = {node: id for node, id in earlier.items() if id not in taken}
         members = [
-            joined.get(node) or Member(-1 - node, msgspec.structs.replace(reply, **runtime))
+            joined.get(node)
+            or Member(ids.get(node, -1 - node), msgspec.structs.replace(reply, **runtime))
             for node, reply in enumerate(replies)
         ]
         if lacks_most(weights, needed - joined.keys()):
@@ -291,8 +299,11 @@ def read_run(folder: Path, records: Sequence[Record], written: float) -> SavedRu
     order = orders[-1].order() if orders else None
     is_next = order is not None and order.first == state.last + 1
     adoptable = order if is_next and _is_one_order(orders) and not is_abandoned else None
+    summed = read_round(folder, state.last + 1) if is_next else None
+    if summed:
+        adoptable = order
     return SavedRun(
-        folder, header, initial, outcome, state, run_no, order, adoptable, caller, written
+        folder, header, initial, outcome, state, run_no, order, adoptable, summed, caller, written
     )
 
 

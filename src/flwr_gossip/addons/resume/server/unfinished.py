@@ -14,7 +14,7 @@ from flwr.app import ArrayRecord, RecordDict
 
 from flwr_gossip.addons.resume.section import SiteProgress
 from flwr_gossip.server_free.plans import VACANT, Plan
-from flwr_gossip.server_free.sections.model_orders import INITIAL_NUMBER, ModelAtNodes
+from flwr_gossip.server_free.sections.model_orders import AT_SERVER, INITIAL_NUMBER, ModelAtNodes
 from flwr_gossip.server_free.support.logs import node_list
 from flwr_gossip.strategies.values.order import SegmentOrder, UserRecords
 from flwr_gossip.strategies.values.spec import RunSpec
@@ -132,11 +132,16 @@ def saved_weights(
     """Return the weights in the models of the checkpoint's ``round``, and who lacks its model.
 
     ``current`` is the model of a project's strategy: a mean with ``weights`` by slot, or else
-    stored at its ``holders``. Its ``stand_ins`` are late nodes' slots, which need no model of this
-    round. The nodes that were ``gone`` by then have no weight.
+    stored at its ``holders``, or sealed. Its ``stand_ins`` are late nodes' slots, which need no
+    model of this round. The nodes that were ``gone`` by then have no weight.
     """
-    if round == 0 or (current and current.number == INITIAL_NUMBER):
+    if round == 0 or (current and current.number in (INITIAL_NUMBER, AT_SERVER)):
         return {}, set()
+    if current and current.sealed:  # one copy of it is enough, sealed or opened
+        holders, slots = current.sealed.holders, (current.sealed.slot, current.number)
+        means = (mean for node in survey.keys() & holders for mean in survey[node].means)
+        is_there = any(mean.round == current.round and mean.slot in slots for mean in means)
+        return dict.fromkeys(holders, 1.0), set(() if is_there else holders)
     if current and not current.weights:  # one copy of it is enough
         stored = (current.stored, current.number)
         is_there = any(stored in survey[node].ordered for node in current.holders if node in survey)

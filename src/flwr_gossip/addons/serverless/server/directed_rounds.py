@@ -39,6 +39,7 @@ from flwr_gossip.strategies.values.outcome import MixingChange, ModelChange, Pro
 
 from .access import ModelRef
 from .directed_steps import Cohort, DirectedSteps, Silent
+from .interrupted_round import RecordedTraining
 from .known_models import KnownModels
 from .model_orders import is_masked
 from .server_steps import STEPS_AT_NODES, NodeSteps, server_optimizer
@@ -100,6 +101,7 @@ class DirectedRounds(Rounds):
             loop, strategy.strategy_info.name, reuses=not strategy.strategy_info.samples
         )
         self._store = self._steps.store
+        self._training = RecordedTraining(run, self._steps)
         self._known = KnownModels(self._store)
         self._node_steps = node_steps
         if node_steps:
@@ -153,7 +155,8 @@ class DirectedRounds(Rounds):
         self._trained = None
         if sent and not self._strategy.optimizer:
             self._known.follow_first(sent[0].model)
-        self._admit(sent, timeout_s, trains=True)
+        if not run.checkpointer.replay:
+            self._admit(sent, timeout_s, trains=True)
         batches = self._batches(sent, round, trains=True)
         if sent:
             self._last_used = sent[0].model
@@ -172,7 +175,8 @@ class DirectedRounds(Rounds):
             self._check_unchanged(batches[0].model, round)
         self._is_complete = False
         cohorts = [batch.cohort(sent, timeout_s, slots) for batch in batches]
-        replied, silent = self._steps.train(round, nodes, cohorts)
+        addressed = [run.roster.node_of(message.node_id) for message in sent]
+        replied, silent = self._training.train(round, addressed, nodes, cohorts)
         if (summed := run.state.result.secure_sums.get(round)) and not summed.skipped:
             self._summed.add(batches[0].model)
         forms = {slot: reply.form for slot, reply in replied.items() if reply.form}
@@ -388,10 +392,12 @@ class DirectedRounds(Rounds):
             self._check_summable(set(refs.values()), round, trains)
         is_global = len(set(refs.values())) == 1 and self._is_current(next(iter(refs.values())))
         batches: dict[Hashable, list[_Batch]] = {}
+        replay = self._run.checkpointer.replay if trains else None  # it sends no model
+        recipients = set(replay.record.nodes) if replay else roster.live
         for node, index in sorted((roster.node_of(m.node_id), i) for i, m in enumerate(sent)):
-            if node in roster.live:
+            if node in recipients:
                 ref = refs[id(sent[index].model)]
-                self._store.readers.add(ref, [node], is_global)
+                self._store.readers.add(ref, [] if replay else [node], is_global)
                 group = batches.setdefault((ref, sent[index].keys), [])
                 if all(node in batch.indices for batch in group):
                     group.append(_Batch(ref, {}))

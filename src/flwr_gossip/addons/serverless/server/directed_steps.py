@@ -18,7 +18,7 @@ for its model in the mean. :class:`.LateSites` decides all that, and this module
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -162,6 +162,23 @@ class DirectedSteps:
         if silent.unawaited and self.closes_early:
             self._late.announce(round, silent.unawaited)
         return dict(sorted(trained.items())), silent
+
+    def replay(
+        self,
+        round: int,
+        nodes: Sequence[int],
+        trained: Collection[int],
+        silent: Silent,
+        starts: Mapping[int, ModelRef],
+    ) -> None:
+        """Count a round in which the slots ``trained`` have trained for an earlier run."""
+        run = self._run
+        run.apply(ProgressChange(plan=with_turn(run.state.plan, round, nodes)))
+        order = run.planner.next_order(run.spec, run.state, self._loop.policy)
+        self._loop.carry_out(structs.replace(order, tasks={}), UserRecords(ConfigRecord()))
+        averagers = tuple(node if slot in trained else VACANT for slot, node in enumerate(nodes))
+        self.store.add_round(round, averagers, frozenset(silent.overdue))
+        self.store.add_start(round, starts)
 
     def end_training(self) -> None:
         """Close the training after the caller has added metrics; raise if the run cannot go on."""
