@@ -35,7 +35,7 @@ UNRETURNED = (KEEP, DROP)
 
 MAX_NAME = 1000
 
-_MAX_ARRAYS = 100_000
+MAX_ARRAYS = 100_000
 
 
 _ROUNDING = 1e-14
@@ -203,8 +203,8 @@ def check_wider(dtypes: Mapping[str, str], signature: Signature) -> None:
 
 def check_shapes(shapes: Signature, max_bytes: int) -> None:
     """Raise ``ValueError`` unless a model of at most ``max_bytes`` can have this signature."""
-    if len(shapes) > _MAX_ARRAYS:
-        raise ValueError(f"it has {len(shapes)} arrays, above the limit of {_MAX_ARRAYS}")
+    if len(shapes) > MAX_ARRAYS:
+        raise ValueError(f"it has {len(shapes)} arrays, above the limit of {MAX_ARRAYS}")
     for spec in shapes:
         name = sanitize(spec.name)
         if spec.dtype not in DTYPES:

@@ -84,10 +84,6 @@ _BATCH_NORM = [Role.STATISTICS, Role.STATISTICS, Role.COUNTERS]
 _MASKED = -1e9
 """Attention masks have numbers this low, or the minimum of their dtype. Weights do not."""
 
-_SMALL = (4096, 0.001)
-"""The smallest arrays are small, up to that many numbers in all or this share of the model."""
-_UNGUIDED = (8192, 0.01)
-
 _MIN_VARIANCE_SIZE = 8
 _SAMPLE_SIZE = 64
 
@@ -199,6 +195,8 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
         first_of: dict[object, str] = {}
         for name, array in model.items():
             role = self.of(name, array)
+            if array.size <= self.small:
+                exact.add(name)
             if role not in (Role.WEIGHTS, Role.OPTIMIZER):
                 exact.add(name)
                 continue
@@ -384,8 +382,8 @@ def find_roles(model: Model, patterns: Mapping[str, str], travelling: Sequence[s
         travelling=tuple(travelling),
         growing=_growing(model),
         named=frozenset(patterns.keys() & model.keys()),
-        small=_small_size(model, *_SMALL),
-        unguided=_small_size(model, *_UNGUIDED),
+        small=small_size(model),
+        unguided=small_size(model, numbers=8192, share=0.01),
     )
     roles.check_values(model, "initial_arrays")
     return roles
@@ -488,7 +486,7 @@ def _growing(model: Model) -> dict[str, int]:
     return {name: model[name].size for run in runs for name in run}
 
 
-def _small_size(model: Model, numbers: int, share: float) -> int:
+def small_size(model: Model, numbers: int = 4096, share: float = 0.001) -> int:
     """Return the size up to which all arrays together fit into so many numbers, or this share.
 
     Arrays of equal size may be tied, so either all of them are small or none is.

@@ -50,6 +50,7 @@ from flwr_gossip.server_free.support.rng import Words, random_words
 from .deflate import deflate, inflate
 from .half import WORD, pieces
 from .quantizers import Quantizer, get_quantizer
+from .small_replies import hide_updates
 
 COMPRESSION = "compression"
 """Name of the metadata that describes how a model is compressed."""
@@ -222,7 +223,10 @@ def coded_bytes(model: Model, quantizer: Quantizer | None, roles: Roles = BY_NAM
     """Return a model's typical size in bytes, with its weights compressed by ``quantizer``."""
     return sum(
         quantizer.size(array.size) * quantizer.dtype.itemsize
-        if quantizer and roles.is_trained(name, array) and _would_shrink(array, quantizer)
+        if quantizer
+        and array.size > roles.small
+        and roles.is_trained(name, array)
+        and _would_shrink(array, quantizer)
         else array.nbytes
         for name, array in model.items()
     )
@@ -263,8 +267,9 @@ def as_decoded(
     changes = rows - old
     by_format = defaultdict[str, list[int]](list)
     formats: dict[str, Quantizer] = {}
+    is_exact = hide_updates(rows, initial, is_update=False)
     for index, change in enumerate(changes):
-        if (fmt := quantizer.for_values(change)) is not None:
+        if not is_exact[index] and (fmt := quantizer.for_values(change)) is not None:
             formats[fmt.name] = fmt
             by_format[fmt.name].append(index)
     decoded, count = rows.copy(), rows.shape[1]

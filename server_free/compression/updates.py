@@ -21,6 +21,7 @@ so the base seldom has to be sent; see ``clients/exchange/bases.py``.
   number with ``"update:int4"``.
 - A reply that is a change or a gradient is rounded directly, with eight bits under either codec;
   see :mod:`.small_replies`. Its message still names the base, so that its average is compressed.
+- An array whose reply hides its update, as behind a multiple of the base, is sent exactly.
 - Only weights are sent as updates. An optimizer's state and travelling records are sent exactly.
 - The simulated clock counts one base for each slot that moves to another node. It spreads any
   further base that a node fetches over the transfers of this node's next model, so their time is
@@ -39,7 +40,7 @@ from flwr_gossip.server_free.arrays.roles import Handling
 
 from .compressor import BASE, INITIAL_BASE, Base, Compressor, Encoded
 from .encoding import coding_words, compress, decompress
-from .small_replies import rounded_directly
+from .small_replies import hides_update, rounded_directly
 
 
 class Updates(Compressor):
@@ -57,6 +58,7 @@ class Updates(Compressor):
             return Encoded(h, h)
         old = base.arrays
         exact = (h.keys() - old.keys()) | handling.exact
+        exact |= {n for n in h.keys() - exact if hides_update(h[n], old[n], is_update=True)}
         for name, first in handling.tied.items():
             # The same update keeps tied arrays equal only if their bases are equal.
             if name in exact or first in exact or not same_bits(old[name], old[first]):

@@ -160,10 +160,6 @@ def _is_server_step(options: ChosenOptions) -> bool:
     return _algorithm(options).steps_after_mixing
 
 
-def _is_adaptive(options: ChosenOptions) -> bool:
-    return bool(getattr(options.get("algorithm"), "_is_adaptive", False))
-
-
 def _is_unweighted_step(options: ChosenOptions) -> bool:
     return _is_server_step(options) and options.get("weighting") != "examples"
 
@@ -530,12 +526,6 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             _SERVER_STEP,
             "its step would amplify the errors of rounded models: use codec='update:int8'.",
             _NO_UPDATE,
-        ),
-        Refused(
-            Option("secure"),
-            "an adaptive server optimizer would turn the rounding errors of a secure sum into "
-            "large steps: leave codec out, or use FedAvgM.",
-            Option("codec", "with FedAdam, FedYogi or FedAdagrad", _is_adaptive),
         ),
         Refused(_TELEPORTATION, f"has other active nodes in each round. {_USE_FIXED}", _CHOCO),
         Refused(

@@ -150,6 +150,8 @@ class Compression:
         Of a model, and of each further array that is mixed beside it.
     initial : (layout.width,) array
         The initial model, from which the differences are rounded.
+    exact : collection of str
+        The arrays that are too small to be rounded.
     whole_bytes : int
         Size of a model without compression, if nodes average in parts where they can; otherwise 0.
     network : Network, optional
@@ -160,6 +162,7 @@ class Compression:
     seed: int
     layout: Layout
     initial: NDArray[np.floating]
+    exact: Collection[str]
     whole_bytes: int
     network: Network | None
 
@@ -237,6 +240,8 @@ class Compression:
             for part, stream_ids in zip(messages, numbers, strict=True):
                 streams = [coding_words(self.seed, round, stream_ids[i]) for i in chunk]
                 for name, columns in self._columns(matrix.shape[1], part):
+                    if name in self.exact:
+                        continue
                     values[:, columns] = as_decoded(
                         name, values[:, columns], initial[columns], self.quantizer, streams
                     )

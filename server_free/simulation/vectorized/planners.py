@@ -13,6 +13,7 @@ from typing import Protocol, runtime_checkable
 
 from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.arrays.models import Signature
+from flwr_gossip.server_free.arrays.roles import Roles, small_size
 from flwr_gossip.server_free.compression.codec import NONE, Codec, coded_sizes, warn_if_useless
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.options import (
@@ -120,7 +121,8 @@ def applied_options(
     scope = OptionScope.NO_NETWORK if network is None else OptionScope.NETWORK
     applied = check_run(options, OptionScope.SIMULATE, scope)
     codec_spec = applied.get("codec", NONE)
-    sizes = coded_sizes(parts.empty(model), codecs=(codec_spec, NONE))
+    arrays = parts.empty(model)
+    sizes = coded_sizes(arrays, Roles(small=small_size(arrays)), (codec_spec, NONE))
     warn_if_useless(codec_spec, sizes[codec_spec], sizes[NONE])
     return Applied(**{name: applied[name] for name in applied.keys() & asdict(Applied())})
 

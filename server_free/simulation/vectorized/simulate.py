@@ -26,6 +26,7 @@ from torch import nn
 from flwr_gossip.server_free.algorithms import check_algorithm
 from flwr_gossip.server_free.algorithms.registry import warn_of_bias
 from flwr_gossip.server_free.arrays import parts
+from flwr_gossip.server_free.arrays.roles import Roles, small_size
 from flwr_gossip.server_free.arrays.weighting import EXAMPLES
 from flwr_gossip.server_free.compression import coded_bytes
 from flwr_gossip.server_free.compression.codec import Codec
@@ -238,13 +239,16 @@ def simulate(
     in_parts = network is not None and not options.max_staleness
     whole_bytes = batched.layout.num_bytes if in_parts else 0
     quantizer = Codec(options.codec).quantizer
+    arrays = parts.empty(batched.layout.signature)
+    roles = Roles(small=small_size(arrays))
     compression = None
     if quantizer is not None:
         initial = batched.start.cpu().numpy()
+        exact = {name for name, array in arrays.items() if array.size <= roles.small}
         compression = Compression(
-            quantizer, options.seed, batched.layout, initial, whole_bytes, network
+            quantizer, options.seed, batched.layout, initial, exact, whole_bytes, network
         )
-    array_bytes = coded_bytes(parts.empty(batched.layout.signature), quantizer)
+    array_bytes = coded_bytes(arrays, quantizer, roles)
     model_bytes = (1 + len(plan.algorithm.mixed)) * array_bytes
     last_bytes = (1 + len(plan.algorithm.mixed)) * batched.layout.num_bytes
     slot_bytes = len(plan.algorithm.own) * batched.layout.num_bytes

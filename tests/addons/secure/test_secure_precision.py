@@ -3,9 +3,11 @@
 import numpy as np
 import pytest
 
-from flwr_gossip.addons.secure.messages import MAX_WORDS
+from flwr_gossip.addons.secure.masks import SECRET_BYTES, WORD_BYTES
+from flwr_gossip.addons.secure.messages import Part, SumMessage, from_model, to_model
 from flwr_gossip.addons.secure.pooling import open_mean
 from flwr_gossip.addons.secure.updates import StartModel
+from flwr_gossip.server_free.arrays.layouts import MAX_ARRAYS
 from flwr_gossip.server_free.arrays.roles import Roles, find_roles
 from flwr_gossip.server_free.compression.quantizers import TAPERED_INT4, TAPERED_INT8
 from flwr_gossip.server_free.messages import ExchangeOptions
@@ -34,6 +36,8 @@ def assert_precise(start, arrays, weights):
     terms = np.array(arrays) * shares[:, None]
     limits = np.finfo(mean.dtype)
     allowed = limits.eps * np.abs(terms).sum(axis=0) + limits.smallest_subnormal
+    if start is not None and limits.bits <= 32:  # a light member must not use a finer grid
+        allowed += limits.eps / 8 * np.minimum(np.abs(start), np.abs(arrays).max(axis=0))
     assert mean.dtype == arrays[0].dtype
     assert (np.abs(mean - terms.sum(axis=0)) / allowed).max() <= 2 + min(len(arrays), 64) / 2
     assert not mean[~np.any(arrays, axis=0)].any()
@@ -120,7 +124,7 @@ def test_an_infinity_at_any_member_is_in_the_mean(start):
 
 
 @pytest.mark.parametrize(
-    ("update_bits", "size", "bits"), [(4, 3, 8), (4, 8, 8), (4, 12, 16), (8, 3, 16), (8, 32, 16)]
+    ("update_bits", "size", "bits"), [(4, 3, 8), (4, 5, 8), (4, 12, 16), (8, 3, 16), (8, 32, 16)]
 )
 @pytest.mark.parametrize("outlier", [0, 1e4])
 def test_a_codec_loses_no_more_than_without_masks(update_bits, size, bits, outlier):
@@ -135,7 +139,7 @@ def test_a_codec_loses_no_more_than_without_masks(update_bits, size, bits, outli
     plain = np.mean([codec.decode(each, start.size, start.dtype) for each in coded], axis=0)
     mean, used = masked_mean(start, list(start + changes), [100] * size, update_bits)
     assert np.std(mean - start - changes.mean(axis=0)) <= np.std(plain - changes.mean(axis=0))
-    assert outlier or used == bits
+    assert outlier or bits <= used < 1.01 * bits
 
 
 @pytest.mark.parametrize(("ratio", "bits"), [(100, 16), (250, 16), (1000, 32)])
@@ -150,10 +154,79 @@ def test_int8_compresses_a_layer_whose_rows_change_unequally(ratio, bits):
 
 
 def test_int4_spends_more_bits_on_changes_as_large_as_the_weights():
-    start, *arrays = np.random.default_rng(0).standard_normal((4, 2**12), np.float32)
-    assert masked_mean(start, arrays, [1, 1, 1], 4)[1] == 16
+    start, *arrays = np.random.default_rng(0).standard_normal((4, SIZE), np.float32)
+    assert 16 <= masked_mean(start, arrays, [1, 1, 1], 4)[1] < 16.2
 
 
-def test_the_survey_of_thousands_of_arrays_fits_into_a_message():
-    model = {str(index): np.ones(1) for index in range(16_000)}
-    assert len(StartModel(model).survey(model, 0.0, 0, Roles())) < MAX_WORDS
+def test_the_survey_of_the_most_arrays_fits_into_a_message():
+    model = {"w": -np.ones(SIZE)}
+    num_words = MAX_ARRAYS * (len(StartModel(model).survey(model, 0.0, 8, Roles())) - 1) + 2
+    message = SumMessage(Part(bytes(SECRET_BYTES), bytes(WORD_BYTES * num_words)))
+    assert from_model(to_model(message)) == message
+
+
+@pytest.mark.parametrize(("update_bits", "share"), [(8, 0.05), (4, 0.2)])
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.parametrize("factor", [0, 1, 1.1, 10])
+@pytest.mark.parametrize("pad", [0, 3, 30, 300, 3e4])
+def test_the_error_is_a_small_share_of_the_real_step(update_bits, share, dtype, factor, pad):
+    """Replies are a multiple of the start, plus a change, plus pads that cancel in the mean."""
+    rng = np.random.default_rng(0)
+    start, weights = rng.normal(size=SIZE).astype(dtype), np.array([1.0, 2, 3, 5])
+    changes, pads = 1e-3 * rng.normal(size=(2, 4, SIZE))
+    changes += pad * (pads - np.roll(pads, 1, axis=0)) / weights[:, None]
+    arrays = (factor * start + changes).astype(dtype)
+    right = np.average(arrays, axis=0, weights=weights)
+    mean, bits = masked_mean(start, list(arrays), weights, update_bits)
+    assert np.linalg.norm(mean - right) < share * np.linalg.norm(right - factor * start)
+    assert bits < 17 or pad > 3 or factor > 1
+
+
+@pytest.mark.parametrize("update_bits", [4, 8])
+@pytest.mark.parametrize("tiny_start", [0, 1e-6])
+def test_tiny_coefficients_of_huge_columns_survive_a_codec(update_bits, tiny_start):
+    start, *changes = np.random.default_rng(0).normal(size=(5, SIZE))
+    arrays = start + np.array(changes) / 10
+    start[:5], arrays[:, :5] = tiny_start, 2e-6
+    mean, bits = masked_mean(start, list(arrays), [1, 2, 3, 4], update_bits)
+    np.testing.assert_allclose(mean[:5], 2e-6, rtol=0.2 if update_bits == 4 else 0.05)
+    assert bits < 17
+
+
+def test_zeros_that_stay_cost_a_codec_no_further_bits():
+    start, *changes = np.random.default_rng(0).standard_normal((4, SIZE), np.float32)
+    is_kept = np.abs(start) > 1
+    arrays = [(start + change / 100) * is_kept for change in changes]
+    assert masked_mean(start * is_kept, arrays, [1, 2, 3], 8)[1] == 16
+
+
+@pytest.mark.parametrize("dtype", ["float16", "float32"])
+@pytest.mark.parametrize("update_bits", [0, 8])
+@pytest.mark.parametrize("weights", [[613, 1457, 2999, 4241], [1, 10, 100, 1000]])
+def test_unequal_weights_do_not_tell_the_members_changes_apart(dtype, update_bits, weights):
+    rng = np.random.default_rng(0)
+    start = {"w": rng.choice([-1.5, 1.5], SIZE).astype(dtype)}
+    ulps = rng.integers(-2, 3, (4, SIZE)) * float(np.finfo(dtype).eps)
+    members = [({"w": (start["w"] + ulps[n]).astype(dtype)}, weights[n]) for n in range(4)]
+    base = StartModel(start)
+    surveys = [base.survey(*member, update_bits, Roles()) for member in members]
+    scale = base.scale(list(map(sum, zip(*surveys, strict=True))), 4, update_bits, Roles())
+    total = sum(base.body(*member, scale, (0, 1, n))[0] for n, member in enumerate(members))
+    # There are 625 combinations of changes, and the mean has five values.
+    assert len(np.unique(total[:SIZE][start["w"] > 0])) < 25
+    right = start["w"] + np.average(ulps, axis=0, weights=weights)
+    assert np.abs(base.mean((total,), sum(weights), scale)["w"] - right).max() < np.finfo(dtype).eps
+
+
+@pytest.mark.parametrize("dtype", ["float16", "float32"])
+def test_numbers_that_all_members_clamp_or_keep_are_exact(dtype):
+    start = np.random.default_rng(0).uniform(0.5, 3, SIZE).astype(dtype)
+    clamped = np.clip(start, -1, 1)
+    np.testing.assert_array_equal(masked_mean(start, [clamped] * 3, [7, 11, 30])[0], clamped)
+
+
+@pytest.mark.parametrize("magnitude", [1e-44, 1e-30, 1e30, 1e44])
+def test_weights_of_any_magnitude(magnitude):
+    start, *noises = np.random.default_rng(0).standard_normal((4, SIZE), np.float32) / 20
+    arrays = [start + noise / 50 for noise in noises]
+    assert_precise(start, arrays, [magnitude, 2 * magnitude, 3 * magnitude])

@@ -515,8 +515,10 @@ def test_the_mean_is_numpys_at_all_magnitudes(dtype):
     for name, size in sizes.items():
         assert (mean[name].dtype, mean[name].shape) == (dtype, (7, 30))
         atol = max(1e-8 * size, float(limits.smallest_subnormal))
+        if dtype == "float16":  # the members round to the precision of the start
+            atol += float(limits.eps) / 2 * np.abs(start[name], dtype=float)
         expected = by_numpy(trained, WEIGHTS, name)
-        np.testing.assert_allclose(mean[name], expected, rtol=float(limits.eps), atol=atol)
+        assert (np.abs(mean[name] - expected) <= atol + float(limits.eps) * np.abs(expected)).all()
 
 
 def test_an_array_of_several_blocks():
@@ -637,11 +639,10 @@ def test_variances_keep_their_digits_and_do_not_become_negative(update_bits):
 def test_the_largest_updates_of_all_members_do_not_overflow(update_bits, size, bits):
     # The survey does not round these bounds up, so they leave no room.
     extreme = np.tile([1.0, -1.0], 4100)
-    mean, scale = mean_of(
-        {"w": 99 * extreme}, [{"w": 100 * extreme}] * size, [4] * size, update_bits
-    )
+    start = np.repeat([99.0, -99.0], 4100)
+    mean, scale = mean_of({"w": start}, [{"w": start + extreme}] * size, [4] * size, update_bits)
     assert scale.codings["w"].bits == bits
-    np.testing.assert_allclose(mean["w"], 100 * extreme, rtol=0, atol=size / 2.0 ** (bits - 2))
+    np.testing.assert_allclose(mean["w"], start + extreme, rtol=0, atol=size / 2.0 ** (bits - 2))
 
 
 @pytest.mark.parametrize("update_bits", [4, 8])

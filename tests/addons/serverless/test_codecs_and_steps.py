@@ -39,6 +39,11 @@ def first_half(array):
     return array * (np.arange(array.size) < array.size / 2)
 
 
+def pad(node, array):
+    """Return a mask that the app shares between a node and the next one."""
+    return np.float32(30 * np.random.default_rng([7, node % NODES]).normal(size=array.size))
+
+
 class Stepping(FedAvg):
     """Turns the mean reply into an update, and applies it, perhaps with its own Adagrad."""
 
@@ -57,6 +62,7 @@ class Stepping(FedAvg):
             new = array.numpy()
             update = {
                 "weights": new - old,
+                "masked": new - old,
                 "changes": new,
                 "gradients": -0.1 * new,
                 "multiple": new / 10 - old,
@@ -153,6 +159,9 @@ class Case:
                     "multiple": 10 * (weights + step),
                     "fraction": (weights + step) / 4,
                     "packed": first_half(weights) + step,
+                    "masked": weights
+                    + step
+                    + (pad(node, start) - pad(node - 1, start)) / (node + 1),
                 }
                 arrays.append(replies[self.reply])
             metrics = MetricRecord({"num-examples": 10 * (node + 1)})
@@ -189,9 +198,7 @@ def test_a_drawn_run_keeps_its_result_or_stops(seed, caplog):
     case = Case(reply, 10 ** draw.uniform(-3, 0), draw.choice([None, draw.choice(optimizers)]))
     codec = draw.choice(["update:int8"] * 3 + ["update:int4", *WHOLE_MODEL_CODECS])
     secure = codec.startswith("update") and draw.random() < 0.3
-    may_be_adaptive = case.optimizer != "wrapped momentum"
-    may_harm = codec in WHOLE_MODEL_CODECS or (secure and may_be_adaptive)
-    if case.optimizer and reply == "weights" and may_harm:
+    if case.optimizer and reply == "weights" and codec in WHOLE_MODEL_CODECS:
         with pytest.raises(PlanError, match="codec"):
             case.error(codec=codec, secure=secure)
         return
@@ -204,7 +211,8 @@ def test_a_drawn_run_keeps_its_result_or_stops(seed, caplog):
 @pytest.mark.parametrize(
     "seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed > 1)) for seed in range(24)]
 )
-def test_a_drawn_adaptive_optimizer_keeps_its_progress(seed, caplog):
+@pytest.mark.parametrize("secure", [False, True])
+def test_a_drawn_adaptive_optimizer_keeps_its_progress(seed, secure, caplog):
     draw = random.Random(seed)
     kind = [FedAdagrad, FedAdam, FedYogi][seed % 3]
     settings = draw.choice([{}, {"eta": 10 ** draw.uniform(-3, 0)}])
@@ -212,7 +220,8 @@ def test_a_drawn_adaptive_optimizer_keeps_its_progress(seed, caplog):
     case = Case(
         scale=10 ** draw.uniform(-3, -1), make_strategy=lambda: wrap(kind(**settings, **PLAIN))
     )
-    exact, rounded = case.learned(), case.learned(codec="update:int8")
+    options = {"secure": True} if secure else {}
+    exact, rounded = case.learned(), case.learned(codec="update:int8", **options)
     assert not warnings_in(caplog)
     # An optimizer that overshoots takes another path, which must not end further from the optimum.
     best = case.optimum()
@@ -220,18 +229,17 @@ def test_a_drawn_adaptive_optimizer_keeps_its_progress(seed, caplog):
     assert lost < 0.05 * np.linalg.norm(exact)
 
 
-@pytest.mark.parametrize(
-    ("reply", "codec", "rounds"),
-    [
-        ("multiple", "update:int8", 1),
-        ("fraction", "update:int8", ROUNDS),
-        ("packed", "update:int4", ROUNDS),
-        ("fraction", "bf16", ROUNDS),
-    ],
-)
-def test_a_reply_that_hides_its_update_in_the_weights_stops_the_run(reply, codec, rounds):
-    with pytest.raises(PlanError, match=f"neither the weights nor only their changes.*{codec}"):
-        Case(reply, rounds=rounds).learned(codec=codec)
+@pytest.mark.parametrize("reply", ["multiple", "fraction", "packed", "masked"])
+@pytest.mark.parametrize(("codec", "limit"), [("update:int8", 0.05), ("update:int4", 0.2)])
+@pytest.mark.parametrize("options", [{}, {"secure": False}], ids=["masks", "no masks"])
+def test_a_reply_that_hides_its_update_keeps_its_result(reply, codec, limit, options):
+    case = Case(reply, sizes=(50_000, 300), rounds=3)
+    assert case.error(codec=codec, **options) < limit
+
+
+@pytest.mark.parametrize("reply", ["multiple", "fraction", "packed"])
+def test_rounded_models_keep_the_update_in_a_multiple_of_the_weights(reply):
+    assert Case(reply).error(codec="bf16", secure=False) < 0.05
 
 
 @pytest.mark.parametrize(

@@ -103,7 +103,7 @@ def test_only_choco_rounds_arrays_of_up_to_64_numbers(codec, scale):
     [
         (np.full(512, np.nan, np.float32), NEW),
         (np.full(512, np.inf, np.float32), NEW),
-        (np.full(512, -3e38, np.float32), np.full(512, 3e38, np.float32)),
+        (np.full(512, -3e38, np.float32), np.float32(3e38) * np.sign(NEW)),
         (OLD.astype(np.float64), OLD + 1e-3 * NEW),
         (OLD[:100], NEW),
         (OLD, 1e-3 * NEW),

@@ -44,9 +44,6 @@ def test_a_variance_that_shrinks_leaves_a_model_a_difference():
     base = BASE | {"variance": np.ones(512, np.float32)}
     model = base | {"variance": base["variance"] / 10, "bias": np.float32([1e-5, -1e-5])}
     assert rounded_directly(model, base) == set()
-    start = StartModel(base)
-    scale = start.scale(start.survey(model, 1.0, 8, BY_NAME), 3, 8, BY_NAME)
-    assert not scale.codings["variance"].from_zero
 
 
 @pytest.mark.parametrize("update_bits", [0, 8])

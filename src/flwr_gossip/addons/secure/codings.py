@@ -24,21 +24,82 @@ WIDE = 32
 Array = NDArray[Any]
 Floats = NDArray[np.float64]
 Subset = slice | NDArray[np.intp]
+Blocks = Sequence[tuple[slice, Sequence[Subset]]]
+"""For each block and limb, the numbers that have it, among those with the previous limb."""
 
 ALL = slice(None)
+_NONE = slice(0)
 
 _NEGATIVE = 1 << 16  # a member counts an infinity as 1, and a negative one as this
+_EXPONENT_BITS = 0x7F800000  # of a float32
+_VANISHED = 2.0**-16
+_TO_TURNS = 1.5 * 2.0 ** (52 + WIDE)  # adding it rounds a float64 to a multiple of 2^32
+
+
+@dataclass(frozen=True, slots=True)
+class Grid:
+    """Rounds weighted changes to the precision of their mean, which has the dtype of ``limits``.
+
+    A change of a coarse number is a few ulps (units in the last place). In an exact sum, unequal
+    weights would tell the members' changes apart. So each member rounds to a multiple of
+    ``weight`` times an ulp, and the sum shows no more than one with equal weights.
+    """
+
+    limits: np.finfo[Any]
+    weight: float
+    """At most the average weight, so that all errors add up to under half an ulp of the mean."""
+
+    def step(self, least: float) -> float:
+        """Return the finest step above ``least`` in which a coding keeps the multiples exact."""
+        return math.ldexp(self.weight, math.frexp(least / self.weight)[1])
+
+    def error(self, bound: float, total_weight: float, peak: float) -> float:
+        """Return the most that rounding adds to a sum's ``bound``; ``peak`` is the start's."""
+        return float(self.limits.eps) * (bound + total_weight * (peak + float(self.limits.tiny)))
+
+    def terms(self, new: Array, old: Array, weight: float, step: float) -> tuple[Floats, Floats]:
+        """Return a start, and the weighted change from it in steps, for blocks of float32.
+
+        The start is ``old``, but zero for a number that has shrunk too far to be a sum of the two.
+        """
+        size, reference = np.abs(new), np.abs(old)
+        start = old.astype(np.float64)
+        if (has_vanished := size <= reference * _VANISHED).any():
+            start[has_vanished] = 0
+        # All members use the ulp of the start, unless it is too coarse or too fine for their term.
+        np.minimum(reference, size, out=reference)
+        size *= min(1, weight / self.weight) / 4
+        np.maximum(reference, size, out=reference)
+        np.maximum(reference, np.float32(2 * self.limits.tiny), out=reference)
+        bits = reference.view(np.int32)
+        bits -= 1  # below a power of two, the ulp is half as large
+        bits &= _EXPONENT_BITS
+        # Adding this number rounds a float64 to a multiple of the weighted ulp.
+        rounder = reference.astype(np.float64)
+        rounder *= 1.5 * 2.0 ** (52 - self.limits.nmant) * (self.weight / step)
+        change = new.astype(np.float64)
+        change -= start
+        change *= weight / step
+        change += rounder
+        change -= rounder
+        return start, change
 
 
 @dataclass(frozen=True, slots=True)
 class Rounded:
-    """One integer of ``bits`` for each number: its weighted change in steps, rounded at random."""
+    """Each number's weighted change in steps, rounded at random to an integer of ``bits``.
+
+    Tiny numbers get further limbs, as in :class:`Limbs`: they may multiply huge features.
+    """
 
     step: float
     length: int
     bits: int = WIDE
     from_zero: bool = False
     """True if they stand for h instead of h - z, which loses a small h that follows a large z."""
+    grid: Grid | None = None
+    limb_bits: int = 0
+    blocks: Blocks = ()
     has_infinities: ClassVar[bool] = False
 
     def encode(
@@ -46,19 +107,33 @@ class Rounded:
     ) -> None:
         """Write the integers of a member that has trained ``old`` into ``new``."""
         stream = dither()
-        for span in spans(new.size):
-            block = np.subtract(new[span], 0 if self.from_zero else old[span], dtype=np.float64)
-            block *= weight / self.step
-            block += sixteen_bits(stream, block.size) * 2.0**-16
-            out[span] = np.floor(block, out=block)
+        for span, subsets in self._blocks(old.size):
+            before = np.zeros_like(old[span]) if self.from_zero else old[span]
+            if self.grid:
+                start, rest = self.grid.terms(new[span], before, weight, self.step)
+                rest += (start - before) * (weight / self.step)
+            else:
+                rest = np.subtract(new[span], before, dtype=np.float64)
+                rest *= weight / self.step
+            for subset in (*subsets[1:], _NONE):
+                limb = sixteen_bits(stream, rest.size) * 2.0**-16
+                limb += rest
+                target, out = out[: limb.size], out[limb.size :]
+                target[:] = np.floor(limb, out=limb)
+                rest = _shifted(rest[subset] - limb[subset], self.limb_bits)
 
     def decode(self, total: Array, old: Array, weight: float) -> Iterator[tuple[slice, Floats]]:
         """Yield half of the mean, from the sums of the integers and of the weights."""
-        for span in spans(old.size):
-            half = total[span] * (self.step / weight / 2)
+        for span, subsets in self._blocks(old.size):
+            limbs, total = _split(total, old[span].size, subsets)
+            half = _joined(limbs, subsets, 0, self.limb_bits)
+            half *= self.step / weight / 2
             if not self.from_zero:
                 half += np.multiply(old[span], 0.5, dtype=np.float64)
             yield span, half
+
+    def _blocks(self, size: int) -> Blocks:
+        return self.blocks or [(span, [ALL]) for span in spans(size)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,8 +147,7 @@ class Limbs:
     unit: float
     exponent: int
     limb_bits: int
-    blocks: Sequence[tuple[slice, Sequence[Subset]]]
-    """For each block and limb, the numbers that have it, among those with the previous limb."""
+    blocks: Blocks
     length: int
     wraps: bool
     """True if the first limb may overflow. Its sum is then the one that is nearest to the start."""
@@ -81,30 +155,26 @@ class Limbs:
     """The start's numbers that are too large for that, which are subtracted; else zeros."""
     has_infinities: bool
     """True if one more integer for each number counts the members with an infinity there."""
+    grid: Grid | None
     bits: ClassVar[int] = WIDE
 
     def encode(
         self, new: Array, old: Array, weight: float, out: Array, dither: Callable[[], Words]
     ) -> None:
         """Write the integers of a member that has trained ``old`` into ``new``."""
-        fraction, exponent = math.frexp(weight / self.unit)
         if self.has_infinities:
             out[-new.size :] = np.isposinf(new) + _NEGATIVE * np.isneginf(new)
         for span, subsets in self.blocks:
-            rest = np.multiply(new[span], 0.5, dtype=np.float64)
-            if self.origin is not None:
-                rest -= 0.5 * self.origin[span]
+            numbers = new[span]
+            origin = None if self.origin is None else self.origin[span]
             if self.has_infinities:
-                is_infinite = np.isinf(rest)
-                rest[is_infinite] = 0
-            rest *= fraction
-            shift = exponent + 1 - self.exponent
-            limb = np.rint(_shifted(rest, shift))
-            for depth, subset in enumerate(subsets):
-                if depth:
-                    rest = rest[subset] - _shifted(limb[subset], -shift)
-                    shift += self.limb_bits
-                    limb = np.rint(_shifted(rest, shift))
+                is_infinite = np.isinf(numbers)
+                numbers = np.where(is_infinite, 0 if origin is None else origin, numbers)
+            if self.grid:
+                limbs = self._on_grid(self.grid, numbers, old[span], origin, weight, subsets)
+            else:
+                limbs = self._exact(numbers, origin, weight, subsets)
+            for subset, limb in zip(subsets, limbs, strict=True):
                 target, out = out[: limb.size], out[limb.size :]
                 target[:] = limb.astype(np.int64)
                 if self.has_infinities:
@@ -113,6 +183,45 @@ class Limbs:
                     noise = os.urandom(4 * int(is_infinite.sum()))
                     target[is_infinite] = np.frombuffer(noise, np.int32)
 
+    def _exact(
+        self, new: Array, origin: Array | None, weight: float, subsets: Sequence[Subset]
+    ) -> Iterator[Floats]:
+        fraction, exponent = math.frexp(weight / self.unit)
+        rest = np.multiply(new, 0.5, dtype=np.float64)
+        if origin is not None:
+            rest -= 0.5 * origin
+        rest *= fraction
+        return self._cut(rest, exponent + 1 - self.exponent, subsets)
+
+    def _on_grid(
+        self,
+        grid: Grid,
+        new: Array,
+        old: Array,
+        origin: Array | None,
+        weight: float,
+        subsets: Sequence[Subset],
+    ) -> Iterator[Floats]:
+        step = math.ldexp(self.unit, self.exponent)
+        start, change = grid.terms(new, old, weight, step)
+        if origin is not None:
+            start -= origin
+        start *= weight / step
+        limb = start + change
+        yield np.rint(limb, out=limb)
+        if subsets[1:]:
+            # In this order, no rounding error depends on the change.
+            rest = change[subsets[1]] - limb[subsets[1]] + start[subsets[1]]
+            yield from self._cut(rest, self.limb_bits, subsets[1:])
+
+    def _cut(self, rest: Floats, shift: int, subsets: Sequence[Subset]) -> Iterator[Floats]:
+        """Yield the limbs of ``rest * 2^shift``, which are the numbers of the first subset."""
+        for subset in (*subsets[1:], _NONE):
+            limb = np.rint(_shifted(rest, shift))
+            yield limb
+            rest = rest[subset] - _shifted(limb[subset], -shift)
+            shift += self.limb_bits
+
     def decode(self, total: Array, old: Array, weight: float) -> Iterator[tuple[slice, Floats]]:
         """Yield half of the mean, from the sums of the integers and of the weights."""
         fraction, exponent = math.frexp(weight / self.unit)
@@ -120,23 +229,22 @@ class Limbs:
         for span, subsets in self.blocks:
             start = finite(old[span]) if self.has_infinities else old[span]
             origin = 0.0 if self.origin is None else self.origin[span]
-            terms = []
-            size = start.size
-            for depth, subset in enumerate(subsets):
-                size = size if isinstance(subset, slice) else subset.size
-                limb, total = total[:size], total[size:]
-                if self.wraps and not depth:
-                    near = np.subtract(start, origin, dtype=np.float64)
-                    near *= fraction
-                    centre = _shifted(near, exponent - self.exponent).astype(np.int64)
-                    limb = np.add(centre, limb - centre.astype(np.int32), out=centre)
-                shift = self.exponent - exponent - 1 - depth * self.limb_bits
-                terms.append(_shifted(limb, shift))
-            half = terms.pop()
-            for subset in reversed(subsets[1:]):
-                terms[-1][subset] += half
-                half = terms.pop()
-            half /= fraction
+            limbs, total = _split(total, start.size, subsets)
+            if self.wraps:
+                first, turns = limbs[0].astype(np.float64), start.astype(np.float64)
+                if self.origin is not None:
+                    turns -= origin
+                turns *= fraction
+                turns = _shifted(turns, exponent - self.exponent)
+                turns -= first
+                turns += _TO_TURNS
+                turns -= _TO_TURNS
+                limbs[0] = np.add(first, turns, out=first)
+            half = _joined(limbs, subsets, self.exponent - exponent - 1, self.limb_bits)
+            if self.grid:  # faster, and the dtype lacks the last bit anyway
+                half *= 1 / fraction
+            else:
+                half /= fraction
             if self.origin is not None:
                 half += 0.5 * origin
             if self.has_infinities:
@@ -154,6 +262,24 @@ def spans(size: int) -> list[slice]:
 def finite(numbers: Array) -> Array:
     """Return the numbers with zeros for their infinities."""
     return np.where(np.isinf(numbers), 0, numbers)
+
+
+def _split(total: Array, size: int, subsets: Sequence[Subset]) -> tuple[list[Array], Array]:
+    """Return the limbs of a block of ``size`` numbers, and the integers after them."""
+    limbs = []
+    for subset in subsets:
+        size = size if isinstance(subset, slice) else subset.size
+        limbs.append(total[:size])
+        total = total[size:]
+    return limbs, total
+
+
+def _joined(limbs: list[Array], subsets: Sequence[Subset], shift: int, limb_bits: int) -> Floats:
+    """Return the numbers of a block, if its first limb counts steps of ``2^shift``."""
+    numbers = _shifted(limbs[0], shift)
+    if limbs[1:]:
+        numbers[subsets[1]] += _joined(limbs[1:], subsets[1:], shift - limb_bits, limb_bits)
+    return numbers
 
 
 def _shifted(numbers: Array, exponent: int) -> Floats:

@@ -11,18 +11,20 @@ from typing import Annotated, NamedTuple
 import msgspec
 import numpy as np
 
+from flwr_gossip.server_free.arrays.layouts import MAX_ARRAYS
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.errors import WireError
 from flwr_gossip.server_free.sections.secure_sums import MOST_MEMBERS, Node
 from flwr_gossip.server_free.support.logs import sanitize
 
 from .masks import SECRET_BYTES, WORD_BYTES, Body
+from .survey import SKETCH_WORDS, WORDS
 
 MAX_WORDS = 1 << 16
-"""The largest length of a vector's head."""
+"""The largest length of a head with metrics."""
 MOST_ABOUT_BYTES = 1 << 16
 
-_MAX_NOTE_BYTES = WORD_BYTES * MAX_WORDS + 1024
+_MAX_NOTE_BYTES = WORD_BYTES * (MAX_WORDS + (WORDS + SKETCH_WORDS) * MAX_ARRAYS) + 1024
 _NOTE = "note"
 _RINGS = frozenset(map(np.dtype, ("u1", "u2", "u4", "u8")))
 

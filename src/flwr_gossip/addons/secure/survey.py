@@ -3,6 +3,10 @@
 A member with the weight n that has trained z into h adds four words for each array: its largest
 ``|n (h - z)|`` and ``|n h|``, the inverse of its smallest ``|n h|`` above zero, and some counts.
 All are rough. If a member drops out after the survey, exact ones could give its small arrays away.
+
+Updates may cancel, so these words do not tell how far the mean moves. With an update codec, a
+member therefore also adds a count-sketch of each weighted update that may be rounded. Sketches are
+linear, so their sum measures the step of the mean before any member has rounded its update.
 """
 
 from __future__ import annotations
@@ -13,18 +17,27 @@ from typing import NamedTuple
 
 import numpy as np
 
+from flwr_gossip.server_free.arrays.sketches import sketch
 from flwr_gossip.server_free.compression.block_int8 import BLOCK
 
-from .codings import Array, spans
+from .codings import Array, Floats, spans
+from .masks import MODULUS, signed
 
 WORDS = 4
 """The words for each array."""
 
-FEW = BLOCK
-"""Arrays with fewer numbers are too short for statistics, and to be worth compressing."""
+SKETCH_WORDS = 16
+"""The words for a sketch, with two buckets in each. It gives a norm within about 13 %."""
+
+WORD_EXCESS = 1.25
+"""The factor by which a word can exceed its value."""
+
+_LANE = 128  # the bits of a bucket
+_LANE_POINT = 64  # the bit of a bucket that stands for 1
 
 _LINEAR = 88  # a word is proportional to a magnitude from 2^-88 to 2^88
 _SQUEEZE = 40  # beyond that, one bit of it stands for so many, which covers all of float64
+_MEMBER_BITS = 16
 _POINT = 123  # the bit of a word that stands for 1
 _INVERSE = -64  # the inverse of a smallest number is stored times 2 to this power
 _COUNT_BITS = 32
@@ -44,9 +57,11 @@ class Counts(NamedTuple):
     shrunk: int = 0
     """More of its numbers have come close to zero than chance explains."""
     pruned: int = 0
-    """Many of its numbers have become zero."""
+    """Many of its numbers have become zero, or next to nothing."""
     spikiness: int = 0
     """The largest change, in quarters of the largest one in a typical block of a codec."""
+    grown: int = 0
+    """A zero of the start has changed. Only arrays with a sketch are checked."""
 
 
 class Findings(NamedTuple):
@@ -65,10 +80,10 @@ class Findings(NamedTuple):
         counts = Counts(*((packed >> shift) % (1 << _COUNT_BITS) for shift in shifts))
         return Findings(change, peak, inverse, counts)
 
-    def words(self, untied: bool, negative: bool, infinite: bool) -> tuple[int, ...]:
+    def words(self, untied: bool, negative: bool, infinite: bool, grown: bool) -> tuple[int, ...]:
         """Return the words, with the answers that :func:`measure` cannot give."""
         packed = 0
-        for count in reversed((untied, negative, infinite, *self.counts[3:])):
+        for count in reversed((untied, negative, infinite, *self.counts[3:-1], grown)):
             packed = packed << _COUNT_BITS | count
         return self.change, self.peak, self.inverse, packed
 
@@ -92,7 +107,7 @@ def measure(new: Array, old: Array, weight: float) -> Findings | None:
         smallest = min(smallest, least or float(np.where(sizes > 0, sizes, np.inf).min()))
         difference = new[span] - old[span]
         change = max(change, float(np.abs(difference, out=difference).max()))
-        if new.size >= FEW:
+        if new.size >= BLOCK:  # fewer numbers are too few for statistics
             before = np.abs(old[span], out=difference)
             shrunk = np.flatnonzero(4 * sizes < before)
             ratios.append(np.divide(sizes[shrunk], before[shrunk], dtype=np.float64))
@@ -117,7 +132,7 @@ def _counts(ratios: Array, new: Array, old: Array, change: float, peak: float) -
     # The margin is wide for the first few, so that about one array in 10,000 is a false alarm.
     rank = np.arange(1.0, kept.size + 1)
     is_shrunk = bool((kept * new.size * (2 + 8192 / (rank * rank * rank)) < rank).any())
-    is_pruned = 128 * (ratios.size - kept.size) > new.size
+    is_pruned = 128 * int(np.count_nonzero(ratios < 1 / 256)) > new.size
     whole = new.size // BLOCK * BLOCK
     after, before = new[:whole].reshape(-1, BLOCK), old[:whole].reshape(-1, BLOCK)
     ratio = math.inf
@@ -129,6 +144,41 @@ def _counts(ratios: Array, new: Array, old: Array, change: float, peak: float) -
     fraction, exponent = math.frexp(min(_MOST_SPIKY, ratio))
     spikiness = math.ceil(math.ldexp(math.ceil(8 * fraction), exponent - 3))
     return Counts(shrunk=is_shrunk, pruned=is_pruned, spikiness=spikiness)
+
+
+def sketch_words(new: Array, old: Array, weight: float, findings: Findings) -> list[int]:
+    """Return the sketch of a weighted update, in fixed point."""
+    # Multiples of the start do not count, and a small reply would be lost in its difference.
+    update = new if findings.peak < findings.change else new - old
+    buckets = np.nan_to_num(_sketch(update) * weight * 2.0**_LANE_POINT)
+    pairs = buckets.reshape(-1, 2).tolist()
+    return [(int(low) + (int(high) << _LANE)) % MODULUS for low, high in pairs]
+
+
+def step_norm(words: Sequence[int], old: Array, bound: float, size: int) -> float:
+    """Return the norm of the sum of ``size`` updates from their sketches; 0 if it is out of range.
+
+    No number of the sum exceeds ``bound``. The part along the start is left out, since a strategy
+    may subtract it, as from replies that are a multiple of the weights.
+    """
+    if bound * old.size >= 2.0 ** (_LANE - _LANE_POINT - 2):
+        return 0.0
+    lanes = []
+    for total in words:
+        high, low = divmod(signed(total % MODULUS) + (1 << _LANE - 1), 1 << _LANE)
+        lanes += [low - (1 << _LANE - 1), high]
+    step, start = np.array(lanes, np.float64), _sketch(old)
+    # All members must get the same bits, which numpy's sums do not promise.
+    if 0 < (length := math.sqrt(math.fsum(start * start))) < math.inf:
+        start /= length
+        step -= math.fsum(step * start) * start
+    truncation = size * len(lanes)
+    return math.ldexp(max(0.0, math.sqrt(math.fsum(step * step)) - truncation), -_LANE_POINT)
+
+
+def _sketch(numbers: Array) -> Floats:
+    buckets = sketch({"": numbers}, seed=0)
+    return np.bincount(np.arange(buckets.size) % (2 * SKETCH_WORDS), buckets).astype(np.float64)
 
 
 def word(value: float, weight: float = 1.0) -> int:
@@ -153,12 +203,19 @@ def magnitude(total: int) -> tuple[float, int]:
     The bound is tight if :func:`is_tight` holds. Otherwise it may be far too large.
     """
     fraction, exponent = math.frexp(total / (1 << _POINT))
-    if is_tight(total):
+    if 1 << (_POINT - _LINEAR) <= total <= 1 << (_POINT + _LINEAR):
         return fraction, exponent
     knee = _LINEAR if exponent > 0 else -_LINEAR
     return 0.5, knee + _SQUEEZE * (exponent - knee) + 1
 
 
+def least_exponent(total: int, size: int) -> int:
+    """Return an exponent of two that the sum behind ``size`` words is not far below."""
+    excess = 1 if is_tight(total) else _SQUEEZE * (size.bit_length() + 2)
+    return magnitude(total)[1] - excess
+
+
 def is_tight(total: int) -> bool:
     """Return whether a sum of words is proportional to the sum of their magnitudes."""
-    return 1 << (_POINT - _LINEAR) <= total <= 1 << (_POINT + _LINEAR)
+    # Many words below the linear range add up to one that is in it.
+    return 1 << (_POINT - _LINEAR + _MEMBER_BITS) <= total <= 1 << (_POINT + _LINEAR)

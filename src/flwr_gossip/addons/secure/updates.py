@@ -16,18 +16,24 @@ Arrays that nobody has changed keep their bits and do not travel, nor do those t
 another one at all members. Means of integers and bools are rounded. An array without a negative
 number at any member, such as a variance, gets none.
 
-With ``update_bits``, the weights' changes are rounded at random (:class:`.Rounded`), to 8 or 16
-bits: a sum needs log2(g) bits more than its g terms. An array has a single scale, where the codec
-has one for each block. So it gets more bits if its largest changes would leave a typical block
-coarser than int4 does. The randomness comes from the seed, as it hides nothing. Replies that are
-changes or gradients are rounded directly; see :mod:`...server_free.compression.small_replies`.
+In float32 and float16, the sum has no more precision than the mean can hold (:class:`.Grid`).
+
+With ``update_bits``, the changes of large weights are rounded at random (:class:`.Rounded`), to 8
+or 16 bits: a sum needs log2(g) bits more than its g terms. The survey measures the step of the
+mean. An array gets more bits, or is sent exactly, if the error could exceed 5 % of that step, or
+20 % with int4. An array has a single scale, where the codec has one for each block. So it also gets
+more bits if its largest changes would leave a typical block coarser than int4 does. The randomness
+comes from the seed, as it hides nothing. Replies that are far smaller than their difference to the
+start, such as gradients, are rounded directly.
+
+The coding of an array does not depend on the other arrays, so any part of a model can be summed.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any
 
@@ -35,23 +41,39 @@ import numpy as np
 
 from flwr_gossip.server_free.arrays.models import Model, same_bits
 from flwr_gossip.server_free.arrays.roles import Role, Roles
-from flwr_gossip.server_free.compression.small_replies import Magnitudes, is_no_model, is_telling
-from flwr_gossip.server_free.compression.tapered import MIN_STEPS, SHORT
+from flwr_gossip.server_free.compression.tapered import MIN_STEPS
 from flwr_gossip.server_free.errors import ModelError
 from flwr_gossip.server_free.support.rng import random_words
 
-from .codings import ALL, WIDE, Array, Floats, Limbs, Rounded, Subset, finite, spans
+from .codings import ALL, WIDE, Array, Blocks, Floats, Grid, Limbs, Rounded, Subset, finite, spans
 from .masks import Body
-from .survey import FEW, WORDS, Findings, is_tight, magnitude, measure, word
+from .survey import (
+    SKETCH_WORDS,
+    WORD_EXCESS,
+    WORDS,
+    Findings,
+    is_tight,
+    least_exponent,
+    magnitude,
+    measure,
+    sketch_words,
+    step_norm,
+    word,
+)
 
 _HEADROOM = 1 + 2.0**-16  # for the rounding errors of a bound, and of all members' first limbs
 _FAR = 16  # a number 2^16 times the mean change is sent as a difference, lest floats round it
 _SPARE_BITS = 14  # few numbers need more than two limbs, so these can have a margin
 
 _BLOCK_PEAK = 3.6  # the four quarters of ``Counts.spikiness``, less the rounding of the bounds
-_SHORT_BITS = 12  # what both codecs spend on a short array
 _INT4_LEVELS = 7
 _USUAL_SPIKINESS = 6  # that of normally distributed changes
+
+_MIN_ROUNDED = 4096  # in a shorter array, a sketch would cost and show too much
+_DIRECT = 4  # a reply is rounded directly if its difference to the start is so many times larger
+_MAX_ERROR = {8: 0.6 * 0.05, 4: 0.7 * 0.2}  # of the mean's step, with a margin for the sketch
+_MIN_START_STEPS = {8: 64, 4: 8}  # a number whose start has fewer steps gets another limb
+_FINER_BITS = 24  # such limbs end when they have added so many bits
 
 _SAMPLE_SIZE = 4096
 _FIRST = 64  # tied arrays are looked for among those that begin with the same numbers
@@ -123,17 +145,23 @@ class StartModel:
         self, trained: Model, weight: float, update_bits: int, roles: Roles
     ) -> tuple[int, ...]:
         """Return a member's input to the survey; raises ``ModelError`` if it has diverged."""
+        sketched = self._compressed(update_bits, roles)
         if not weight:
-            return (0,) * (WORDS * len(self.model) + 1)
+            return (0,) * (WORDS * len(self.model) + SKETCH_WORDS * len(sketched) + 1)
         words: list[int] = []
+        sketches: list[int] = []
         with np.errstate(all="ignore"):
-            for name in self.model:
-                findings, has_moved = self._measure(name, _numbers(trained[name]), weight)
+            for name, old in self._flat.items():
+                new = _numbers(trained[name])
+                findings, has_moved = self._measure(name, new, weight)
                 twin = self.twins.get(name)
                 untied = twin is not None and not same_bits(trained[name], trained[twin])
                 negative = name in self.non_negative and _has_negative(trained[name])
-                words += findings.words(untied, negative, has_moved)
-        return (*words, word(weight))
+                grown = name in sketched and bool(new[old == 0].any())
+                words += findings.words(untied, negative, has_moved, grown)
+                if name in sketched:
+                    sketches += sketch_words(new, old, weight, findings)
+        return (*words, *sketches, word(weight))
 
     def _measure(self, name: str, new: Array, weight: float) -> tuple[Findings, bool]:
         """Return the findings for an array's finite numbers, and whether its infinities differ."""
@@ -162,31 +190,28 @@ class StartModel:
         }
         twins = {name: other for name, other in self.twins.items() if not found[name].counts.untied}
         non_negative = frozenset(n for n in self.non_negative if not found[n].counts.negative)
-        are_changes = update_bits > 0 and is_no_model(
-            [
-                Magnitudes(is_telling(array), found[name].peak, found[name].change)
-                for name, array in self.model.items()
-                if array.dtype.kind == "f"
-            ]
-        )
+        sketched = self._compressed(update_bits, roles)
         codings: dict[str, Rounded | Limbs] = {}
         for name, array in self.model.items():
             findings = found[name]
             if name in twins or not (array.size and (findings.change or findings.counts.infinite)):
                 continue
             rounded = None
-            if update_bits and self._is_compressed(name, roles) and not findings.counts.infinite:
-                rounded = _rounded(findings, self._flat[name].size, size, update_bits, are_changes)
+            if name in sketched and not findings.counts.infinite:
+                first = WORDS * len(found) + SKETCH_WORDS * sketched[name]
+                sketch = survey[first : first + SKETCH_WORDS]
+                rounded = self._rounded(name, findings, sketch, survey[-1], size, update_bits)
             may_guide = array.size > roles.unguided and roles.of(name, array) != Role.STATISTICS
             codings[name] = rounded or self._limbs(name, findings, survey[-1], size, may_guide)
         return Scale(codings, twins, non_negative)
 
     def usual_bytes(self, size: int, update_bits: int, roles: Roles) -> dict[str, int]:
         """Return each array's bytes in a body after an ordinary training of ``size`` members."""
+        compressed = self._compressed(update_bits, roles)
         sizes = {}
         for name, array in self.model.items():
-            if update_bits and self._is_compressed(name, roles):
-                bits = _narrow_width(update_bits, array.size, size, _USUAL_SPIKINESS * size) or WIDE
+            if name in compressed:
+                bits = next(_narrow_widths(update_bits, size, _USUAL_SPIKINESS * size), WIDE)
             elif array.dtype.kind not in "fc":
                 bits = 2 * WIDE
             elif array.real.itemsize > 4:
@@ -196,10 +221,60 @@ class StartModel:
             sizes[name] = self._flat[name].size * bits // 8
         return sizes
 
-    def _is_compressed(self, name: str, roles: Roles) -> bool:
-        array = self.model[name]
-        is_weights = roles.is_trained(name, array) and not roles.is_positive(name, array)
-        return self.is_common and is_weights and array.size >= FEW and self._peaks[name] < math.inf
+    def _compressed(self, update_bits: int, roles: Roles) -> dict[str, int]:
+        """Return the arrays that the codec may round, each with its index among them."""
+        names = (
+            name
+            for name, array in self.model.items()
+            if update_bits and self.is_common and array.size >= max(_MIN_ROUNDED, roles.small + 1)
+            if roles.is_trained(name, array) and not roles.is_positive(name, array)
+            if self._peaks[name] < math.inf
+        )
+        return {name: index for index, name in enumerate(names)}
+
+    def _rounded(
+        self,
+        name: str,
+        findings: Findings,
+        sketch: Sequence[int],
+        weight_word: int,
+        size: int,
+        update_bits: int,
+    ) -> Rounded | None:
+        """Return the narrowest coding that is precise enough for the codec, if there is one."""
+        from_zero = _DIRECT * findings.peak < findings.change
+        bound_word = findings.peak if from_zero else findings.change
+        # The codecs keep zeros exact, and tiny replies would be lost in their differences.
+        is_pruned = findings.counts.pruned and not from_zero
+        if is_pruned or not (is_tight(bound_word) and is_tight(weight_word)):
+            return None
+        old, limits = self._flat[name], np.finfo(self.model[name].dtype)
+        bound, weight = math.ldexp(*magnitude(bound_word)), math.ldexp(*magnitude(weight_word))
+        with np.errstate(all="ignore"):
+            max_error = _MAX_ERROR[update_bits] * step_norm(sketch, old, bound, size)
+        grid = Grid(limits, weight / WORD_EXCESS / size)
+        grid_error = grid.error(bound, weight, 0 if from_zero else self._peaks[name])
+        # int4 too spends eight bits on changes that are about as large as the weights.
+        least_bits = 8 if MIN_STEPS * bound_word > 7 * findings.peak else update_bits
+        for bits in _narrow_widths(least_bits, size, findings.counts.spikiness):
+            levels = 2 ** (bits - 1) - 1 - size
+            step = bound / levels
+            has_grid = limits.bits <= 32 and grid_error > step  # a finer one would hide nothing
+            if has_grid:
+                step = grid.step((bound + min(bound, grid_error)) / levels)
+            # Rounding at random has a variance of a sixth of a squared step.
+            if step * math.sqrt(size * old.size / 6) <= max_error:
+                break
+        else:
+            return None
+        rounded = Rounded(step, old.size, bits, from_zero, grid if has_grid else None)
+        if from_zero:
+            return rounded
+        limb_bits = bits - 1 - size.bit_length()
+        tiny = np.float64(_MIN_START_STEPS[update_bits] * step / weight)
+        thresholds = [tiny / 2**finer for finer in range(0, _FINER_BITS, limb_bits)]
+        blocks, length = _blocks(old, thresholds, skips_zeros=not findings.counts.grown)
+        return replace(rounded, length=length, limb_bits=limb_bits, blocks=blocks)
 
     def _limbs(
         self, name: str, findings: Findings, weight_word: int, size: int, may_guide: bool
@@ -214,14 +289,24 @@ class StartModel:
         if dtype.kind in "fc":
             limits = np.finfo(dtype)
             digits, highest = limits.nmant + 1, limits.maxexp
-            lowest = max(findings.smallest, limits.minexp + weight_exponent - 1)
+            lowest = max(findings.smallest, limits.minexp + least_exponent(weight_word, size))
         else:
-            digits, highest, lowest = 24, 64, weight_exponent - 1
+            digits, highest, lowest = 24, 64, least_exponent(weight_word, size)
         is_short = dtype.kind in "fc" and digits <= 24
 
         wraps = findings.change < findings.peak
-        unit, exponent = magnitude(findings.change if wraps else findings.peak)
-        unit, carry = math.frexp(unit * _HEADROOM)
+        bound_word = findings.change if wraps else findings.peak
+        unit, exponent = magnitude(bound_word)
+        # Other words may be far too large, and then tell nothing about the size of the mean.
+        is_measured = is_short and is_tight(bound_word) and is_tight(weight_word)
+        unit *= _HEADROOM
+        grid = None
+        if is_measured and not has_infinities:
+            bound, total_weight = math.ldexp(unit, exponent), math.ldexp(weight, weight_exponent)
+            grid = Grid(limits, total_weight / WORD_EXCESS / size)
+            error = grid.error(bound, total_weight, peak)
+            unit, exponent = grid.step(bound + (min(bound, error) if wraps else error)), 0
+        unit, carry = math.frexp(unit)
         # The dtype's range limits the number of limbs, whatever the survey says.
         exponent = min(exponent + carry, highest + weight_exponent + 3) - (WIDE - 1)
         if not is_short:
@@ -235,7 +320,7 @@ class StartModel:
             return np.float64(math.ldexp(unit / weight, power))
 
         thresholds = [np.float64(math.inf)] * further
-        if further and may_guide and is_short and not findings.counts.shrunk:
+        if further and may_guide and is_measured and not findings.counts.shrunk:
             thresholds = [in_mean(digits + _SPARE_BITS - limb_bits * n) for n in range(further)]
             # If most numbers need a second limb, the others cost little.
             sample = np.abs(old[:: old.size // _SAMPLE_SIZE | 1], dtype=np.float64)
@@ -247,7 +332,7 @@ class StartModel:
             start = old.astype(np.float64)
             origin = np.where(np.abs(start) > far, start, 0)
         length += old.size * has_infinities
-        return Limbs(unit, exponent, limb_bits, blocks, length, wraps, origin, has_infinities)
+        return Limbs(unit, exponent, limb_bits, blocks, length, wraps, origin, has_infinities, grid)
 
     def body(
         self, trained: Model, weight: float, scale: Scale, dither: tuple[int, int, int]
@@ -285,48 +370,32 @@ class StartModel:
         return mean | {name: mean[other] for name, other in scale.tied.items()}
 
 
-def _rounded(
-    findings: Findings, length: int, size: int, update_bits: int, are_changes: bool
-) -> Rounded | None:
-    """Return the narrowest coding that is precise enough for the codec, if there is one."""
-    from_zero = are_changes and findings.peak < findings.change
-    bound = findings.peak if from_zero else findings.change
-    # The codecs keep zeros exact.
-    if not is_tight(bound) or (findings.counts.pruned and not from_zero):
-        return None
-    if MIN_STEPS * bound > 7 * findings.peak:  # int4 too spends eight bits on such large changes
-        update_bits = 8
-    bits = _narrow_width(update_bits, length, size, findings.counts.spikiness)
-    if not bits:
-        return None
-    step = math.ldexp(*magnitude(bound)) / (2 ** (bits - 1) - 1 - size)
-    return Rounded(step, length, bits, from_zero)
-
-
-def _narrow_width(update_bits: int, length: int, size: int, spikiness: int) -> int | None:
-    """Return the bits in which ``size`` members can add numbers of ``update_bits``, or None."""
-    levels = 2 ** ((_SHORT_BITS if length < SHORT else update_bits) - 1) - 1
-    # The largest change of a real network's layer is often 100 times that of a typical block. If
-    # such a block kept all levels of int8, most numbers would need 32 bits.
-    typical_levels = levels if length < SHORT else _INT4_LEVELS
+def _narrow_widths(update_bits: int, size: int, spikiness: int) -> Iterator[int]:
+    """Yield the numbers of bits in which ``size`` members can add numbers of ``update_bits``."""
+    levels = 2 ** (update_bits - 1) - 1
     for bits in (8, 16):
         steps = 2 ** (bits - 1) - 1 - size
-        if levels * size <= steps and typical_levels * spikiness <= _BLOCK_PEAK * steps:
-            return bits
-    return None
+        # The largest change of a real network's layer is often 100 times that of a typical block.
+        # If such a block kept all levels of int8, most numbers would need 32 bits.
+        if levels * size <= steps and _INT4_LEVELS * spikiness <= _BLOCK_PEAK * steps:
+            yield bits
 
 
 def _blocks(
-    old: Array, thresholds: Sequence[np.float64]
-) -> tuple[list[tuple[slice, list[Subset]]], int]:
-    """Return ``Limbs.blocks`` and their length. Each threshold above a number adds a limb."""
+    old: Array, thresholds: Sequence[np.float64], skips_zeros: bool = False
+) -> tuple[Blocks, int]:
+    """Return the blocks of a coding and their length. Each threshold above a number adds a limb."""
+    with np.errstate(all="ignore"):  # float32 is faster to compare
+        limits = np.nextafter(np.array(thresholds, old.dtype), old.dtype.type(np.inf))
     blocks, length = [], 0
     for span in spans(old.size):
-        sizes = np.abs(old[span], dtype=np.float64)
+        sizes = np.abs(old[span])
         subsets: list[Subset] = [ALL]
         length += sizes.size
-        for threshold in thresholds:
-            is_below = sizes < threshold
+        for limit in limits:
+            is_below = sizes < limit
+            if skips_zeros:
+                is_below &= sizes > 0
             if not is_below.any():
                 break
             subsets.append(ALL if is_below.all() else np.flatnonzero(is_below))

@@ -43,7 +43,7 @@ from .interrupted_round import RecordedTraining
 from .known_models import KnownModels
 from .model_orders import is_masked
 from .server_steps import STEPS_AT_NODES, NodeSteps, server_optimizer
-from .step_watch import check_optimizer, check_replies, is_optimizer_step
+from .step_watch import check_optimizer, is_optimizer_step
 from .summed_models import SummedModels
 from .uploads import needed_shapes
 
@@ -118,7 +118,6 @@ class DirectedRounds(Rounds):
         # If transfers take time, the run may advise a codec even though it has none.
         may_compress = run.spec.settings.codec != NONE or run.runtime.has_transfers
         self._watches_steps = may_compress and not run.spec.has_optimizer
-        self._has_judged_replies = False
         self._summed = SummedModels(self._store)
         self._current = initial  # the model with which the strategy continues
         self._replaced = None  # after a resume, the initial model, until the loop has another one
@@ -430,13 +429,10 @@ class DirectedRounds(Rounds):
         if start is None or self._start is None or len(means) != 1 or self._start is means[0]:
             return
         name = self._strategy.strategy_info.name
-        if not self._has_judged_replies:
-            self._has_judged_replies = True
-            check_replies(name, run.spec.settings.codec, start, means[0], self._start)
         if is_optimizer_step(start, means[0], self._start):
             self._watches_steps, self._start = False, None
             run.apply(ModelChange(codecs=run.codecs.suit_optimizer(round)))
-            check_optimizer(name, run.spec.settings, may_be_adaptive=True, may_move=False)
+            check_optimizer(name, run.spec.settings, may_move=False)
 
     def _check_steps(self, sent: set[ModelRef], round: int) -> None:
         """Refuse unless the nodes train the result of one optimizer step, and get its moments."""

@@ -4,9 +4,6 @@ An optimizer in the ServerApp subtracts the model from the mean of the replies, 
 accumulates that update. If a codec has rounded more than the update, the optimizer takes the
 rounding errors for updates. Flower's optimizers are known by their classes before round 1. Any
 other one is recognized by its first step that differs from plain averaging.
-
-No codec can isolate the update in replies that are neither weights nor changes, such as a multiple
-of the weights. The strategy's first step shows these too.
 """
 
 from __future__ import annotations
@@ -18,7 +15,7 @@ import numpy as np
 from flwr.app import ArrayRecord
 
 from flwr_gossip.server_free.arrays.roles import Array
-from flwr_gossip.server_free.compression.codec import NONE, Codec
+from flwr_gossip.server_free.compression.codec import Codec
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.support.logs import log
@@ -28,19 +25,10 @@ _ROUNDED_MODELS = (
     "%s changes the mean as a server optimizer does, which would amplify the rounding errors of "
     "the codec %r. Use codec='update:int8'."
 )
-_COARSE_SUM = (
-    "%s changes the mean as a server optimizer does. An adaptive one would turn the rounding "
-    "errors of a secure sum with the codec %r into large steps: leave codec out, or use FedAvgM."
-)
 _STEPS_AT_SERVER = (
     "%s overrides a method, so the ServerApp takes the steps of its optimizer, and their results "
     "reach the nodes uncompressed. If it only logs or saves, add checkpoint=True: the nodes then "
     "take the steps, and the codec saves more."
-)
-_HIDDEN_UPDATES = (
-    "The replies to %s are neither the weights nor only their changes, but for instance a multiple "
-    "of the weights. The rounding errors of the codec %r can then exceed what a round learns: "
-    "leave codec out, or return either the weights or their changes in each array."
 )
 
 _SAMPLE_SIZE = 1024
@@ -48,7 +36,7 @@ _SHORT = 64  # the codecs hardly round shorter arrays
 _TOLERANCE = 0.05
 
 
-def check_optimizer(name: str, settings: Settings, may_be_adaptive: bool, may_move: bool) -> None:
+def check_optimizer(name: str, settings: Settings, may_move: bool) -> None:
     """Raise ``PlanError`` if the codec does not suit the optimizer of the strategy ``name``.
 
     ``may_move`` is True if the nodes could take the optimizer's steps.
@@ -57,19 +45,8 @@ def check_optimizer(name: str, settings: Settings, may_be_adaptive: bool, may_mo
     if not codec.sends_updates:
         if codec.quantizer:
             raise PlanError(_ROUNDED_MODELS % (name, settings.codec))
-    elif settings.secure:
-        if may_be_adaptive:
-            raise PlanError(_COARSE_SUM % (name, settings.codec))
-    elif may_move:
+    elif may_move and not settings.secure:
         log(INFO, _STEPS_AT_SERVER, name)
-
-
-def check_replies(
-    name: str, codec: str, start: ArrayRecord, mean: ArrayRecord, result: ArrayRecord
-) -> None:
-    """Raise ``PlanError`` if the replies make the codec round the weights instead of the update."""
-    if codec != NONE and any(map(_hides_update, _samples(start, mean, result))):
-        raise PlanError(_HIDDEN_UPDATES % (name, codec))
 
 
 def is_optimizer_step(start: ArrayRecord, mean: ArrayRecord, result: ArrayRecord) -> bool:
@@ -91,18 +68,6 @@ def _samples(*records: ArrayRecord) -> Iterator[Array]:
         if array.dtype.kind == "f" and array.size > _SHORT and is_comparable:
             rows = [model[name].ravel()[:: array.size // _SAMPLE_SIZE | 1] for model in models]
             yield np.nan_to_num(np.array(rows, float), posinf=0, neginf=0)
-
-
-def _hides_update(sample: Array) -> bool:
-    """Return whether the rounded values point along the weights, unlike the far smaller step."""
-    start, mean, result = sample
-    step, norm = result - start, np.linalg.norm
-    rounded = min(mean, mean - start, key=norm)
-    return bool(
-        abs(rounded @ start) > 0.4 * norm(rounded) * norm(start)
-        and abs(step @ start) < 0.2 * norm(step) * norm(start)
-        and norm(rounded) > max(10 * norm(step), norm(start) / 100)
-    )
 
 
 def _is_stepped(sample: Array) -> bool:
