@@ -96,7 +96,7 @@ class MessageApiAdapter(Struct, frozen=True):
                 f"({sorted(models)}). Return the trained model as "
                 f'Message(RecordDict({{"{self.arrays_key}": ArrayRecord(...), ...}}), '
                 "reply_to=msg). Name other records in the strategy's option travelling, which is "
-                f"{list(self.travelling)}. That turns off the default masks of serverless."
+                f"{list(self.travelling)}. With serverless, that needs secure=False."
             )
         trained = from_record(next(iter(models.values())))
         if not trained and start:

@@ -13,8 +13,8 @@ _MIXER = (
     "docs/topologies.md. With any of these options, sites see each other's models."
 )
 INSTEAD = (
-    "Keep the server, or use serverless(FedAvg(...)), in which robust=1 tolerates poisoned models, "
-    f"and algorithm=... changes what the nodes exchange. {_MIXER}"
+    "Keep the server, or use serverless(FedAvg(...), secure=False), in which robust=1 tolerates "
+    f"poisoned models, and algorithm=... changes what the nodes exchange. {_MIXER}"
 )
 
 _SECURE = (
@@ -42,8 +42,8 @@ _FIXED = (
 
 _ADVICE = {
     r"Bulyan|FedMedian|FedTrimmedAvg|(Multi)?Krum": (
-        "compares the models of all nodes, which needs a server. serverless(FedAvg(...), robust=1) "
-        f"tolerates one false neighbour of each node. {_MIXER}"
+        "compares the models of all nodes, which needs a server. serverless(FedAvg(...), robust=1, "
+        f"secure=False) tolerates one false neighbour of each node. {_MIXER}"
     ),
     r"DifferentialPrivacy\w+AdaptiveClipping|DPFedAvgAdaptive": (
         f"adapts its clipping norm to the single updates, which needs a server. {_FIXED}"

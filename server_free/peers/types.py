@@ -450,6 +450,7 @@ class PeerInfo:
     the peer has no public port, so that ``address`` works only on its machine. ``certificate`` is
     the peer's self-signed certificate, or "". ``authority`` is the issuing CA's certificate, under
     mutual TLS. ``direct`` is True if the peer runs with ``--direct`` (NAT hole punching).
+    ``max_bytes`` is its memory limit for stored models, or 0 if unknown.
     """
 
     address: str
@@ -464,6 +465,7 @@ class PeerInfo:
     authority: str = ""
     direct: bool = False
     has_store: bool = False
+    max_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -344,6 +344,7 @@ def to_description(info: PeerInfo) -> pb.DescribeReply:
         closed=info.closed,
         direct=info.direct,
         has_store=info.has_store,
+        max_bytes=info.max_bytes,
         authority=info.authority,
         certificate=info.certificate,
         certfile=files.certfile,
@@ -370,6 +371,7 @@ def from_description(reply: pb.DescribeReply) -> PeerInfo:
         closed=reply.closed,
         direct=reply.direct,
         has_store=reply.has_store,
+        max_bytes=reply.max_bytes,
         authority=reply.authority,
     )
 

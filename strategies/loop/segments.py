@@ -271,6 +271,8 @@ class SegmentLoop:
         """Have the last round's models mixed, if the ServerApp needs them before the next round."""
         if self.pauses:
             mix_again(self.run, with_mean=self.policy.fetches_mean or self.run.state.is_over)
+        if self.run.state.is_over:  # a simulation has computed its last sum only now
+            self.check_trained()
 
     def _with_all_holders(self, order: SegmentOrder) -> SegmentOrder:
         """Add the simulated nodes that go offline in the round, which a new plan may change."""
@@ -469,7 +471,7 @@ class SegmentLoop:
             run.roster.leave_out(untrained)
         run.roster.check_alive()
         if state.is_over:
-            self._check_trained()
+            self.check_trained()
             if state.failing and not (retries.has_trained or any(state.num_trained.values())):
                 run.roster.give_up(_NO_SUCCESS, by_first_failure=True)
 
@@ -485,7 +487,7 @@ class SegmentLoop:
         if served and served.round > fitted:  # the later rounds have left it as it was
             run.apply(ModelChange(served=replace(served, round=fitted)))
 
-    def _check_trained(self) -> None:
+    def check_trained(self) -> None:
         """Raise ``NoNodesLeft`` if no training has counted, before any site saves a model."""
         run = self.run
         reasons = [addon.why_untrained(run.state) for addon in run.addons]
@@ -558,7 +560,7 @@ class SegmentLoop:
     def _stop_early(self) -> None:
         """End the run with the current round: fetch and evaluate the models as after the last."""
         run, state = self.run, self.run.state
-        self._check_trained()
+        self.check_trained()
         # Without should_stop, a pause is only for the server's evaluation. Idle nodes have not
         # evaluated the models of this round in any case.
         is_evaluated = self.pauses and self.policy.waits_for_metrics and not run.evaluations.idle

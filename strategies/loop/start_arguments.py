@@ -63,6 +63,8 @@ class Resuming:
         These options of the earlier run.
     predates_0_15 : bool
         Whether the training began before version 0.15, whose metrics had other definitions.
+    began_unmasked : bool
+        True if there is an earlier run, and its training began without the default masks.
     store : Path, optional
         The folder in which the peer of a simulation keeps its models.
     has_first_start : bool
@@ -75,6 +77,7 @@ class Resuming:
     site_metrics: bool = False
     seed: int = 0
     predates_0_15: bool = False
+    began_unmasked: bool = False
     store: Path | None = None
     has_first_start: bool = False
 
@@ -153,7 +156,7 @@ class RunKind:
     has_optimizer: bool = False
     has_own_means: bool = False
     masks_by_default: bool = False
-    """True for ``serverless``, which masks the updates unless the user's choices rule that out."""
+    """True for ``serverless``, which masks the updates unless it gets ``secure=False``."""
     growth: Growth | None = None
     """How new nodes join; None if the run only measures or compares the nodes that it has."""
     absent_sites: tuple[str, ...] = ()

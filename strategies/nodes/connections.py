@@ -30,8 +30,8 @@ from flwr_gossip.server_free.support.names import node_name
 UNREACHABLE_MODES = ("report", "refuse")
 
 OR_REPORT = (
-    'To train without the models that cannot be fetched, set unreachable="report". That turns off '
-    "the default masks of serverless."
+    'To train without the models that cannot be fetched, set unreachable="report". With '
+    "serverless, that needs secure=False, which turns the masks off."
 )
 
 Pair = tuple[int, int]

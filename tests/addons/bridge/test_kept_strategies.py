@@ -470,7 +470,7 @@ def noisy(strategy):
         (lambda: Gossip(strategy=serverless(old.FedAvg())), r"without Gossip\(...\)"),
         (lambda: serverless(Gossip(strategy=old.FedAvg())), r"without serverless\(...\)"),
         (lambda: Gossip(strategy=old.FedAvg(), fraction_evaluate=0.5), "set it in FedAvg"),
-        (lambda: Gossip(wait_for=0.5), r"use serverless\(strategy, wait_for=...\)"),
+        (lambda: Gossip(wait_for=0.5), r"use serverless\(strategy, wait_for=..., secure=False\)"),
         (lambda: Gossip(train_metrics_aggr_fn=print), "is for Flower's Message API"),
         (lambda: TeleportationSearch(learning_rates=[0.1]), "learning_rates is given"),
         (Hooked, "Hooked overrides aggregate_evaluate"),

@@ -9,10 +9,10 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.addons.secure.client.transport import Purpose, Transport
 from flwr_gossip.addons.secure.protocol import Skipped
-from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.errors import NoNodesLeft, PeerError
 from flwr_gossip.strategies import serverless
 from support.apps import deployed, local_update, to_record, to_vector
-from support.secure_sites import fedavg
+from support.secure_sites import fedavg, tls_peers
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("running_clock", "patient_probes")]
 
@@ -22,12 +22,12 @@ CAUSE = "needs a mean of round 2, but its masked sum was lost for nodes .*: the 
 
 
 @contextmanager
-def losing_sums(round):
+def losing_sums(*rounds):
     take_part = Transport.run
 
     def take_part_in_vain(transport, member, before_sending):
         end = take_part(transport, member, before_sending)
-        is_lost = (transport.round, transport.purpose) == (round, Purpose.UPDATE)
+        is_lost = transport.round in rounds and transport.purpose == Purpose.UPDATE
         return Skipped("the releases were lost") if is_lost else end
 
     with patch.object(Transport, "run", take_part_in_vain):
@@ -79,6 +79,19 @@ def test_the_model_stays_as_it_was(hosts, kind, round, tmp_path):
     members = [() if other == round else ALL for other in (1, 2, 3)]
     np.testing.assert_allclose(to_vector(result.arrays), fedavg(members), atol=1e-9)
     assert result.secure_sums[round].lost == tuple(ALL)
+
+
+@pytest.mark.parametrize("kind", [FedAvg, OwnChoice, OwnMean])
+@pytest.mark.parametrize("rounds", [1, 3])
+def test_a_run_that_loses_every_sum_is_an_error_and_no_site_saves_a_model(kind, rounds, tmp_path):
+    models = tmp_path / "models"
+    with (
+        tls_peers(NODES, tmp_path, save_models=lambda node: models / str(node)) as hosts,
+        losing_sums(1, 2, 3),
+        pytest.raises(NoNodesLeft, match=r"every masked sum was lost.*the releases were lost"),
+    ):
+        deployed(serverless(kind(), folder=""), hosts, None, rounds)
+    assert not list(models.rglob("*.safetensors"))
 
 
 def test_a_strategy_that_computes_with_the_mean_stops_and_can_be_resumed(hosts, tmp_path):

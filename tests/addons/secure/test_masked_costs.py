@@ -13,6 +13,7 @@ from flwr_gossip import Network, gossip_mod, serverless
 from flwr_gossip.addons.secure.groups import sums_of
 from flwr_gossip.addons.secure.sizes import MaskedMean, SumSizes, sum_levels
 from flwr_gossip.server_free.arrays.roles import Roles
+from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.simulation import OnlineTrace
 from flwr_gossip.server_free.simulation.network.transfer_clock import TransferClock, play_mean
 from support.apps import over_grpc, play
@@ -123,14 +124,15 @@ def test_a_device_that_leaves_during_a_sum_costs_a_timeout_and_a_second_attempt(
 
 @pytest.mark.slow
 @kinds
-@pytest.mark.parametrize("rounds", [1, 2])
-def test_a_lost_sum_leaves_the_model_with_which_its_round_began(kind, rounds):
+def test_a_lost_sum_is_an_error_only_if_no_other_sum_has_opened(kind):
     # Half of the nodes leave during the first sum, and are back for the next round.
     spans = [[(0, 1.5), (11.6, inf)]] * 2 + [[(0, inf)]] * 2
     grid = on(availability=OnlineTrace(dict(enumerate(spans))), upload_bytes_per_s=BYTES)
-    result = run(kind, grid, rounds=rounds)
+    with pytest.raises(NoNodesLeft, match=r"every masked sum was lost.*have gone offline"):
+        run(kind, grid, rounds=1)
+    result = run(kind, grid, rounds=2)
     start = np.random.default_rng(0).standard_normal(BYTES // 4, np.float32)
-    assert np.array_equal(result.arrays["0"].numpy(), start) == (rounds == 1)
+    assert not np.array_equal(result.arrays["0"].numpy(), start)
     assert {round: one.lost for round, one in result.secure_sums.items()} == {1: (0, 1, 2, 3)}
 
 

@@ -85,7 +85,7 @@ def test_counters_and_gauges(host: PeerHost) -> None:
     assert seen["published_bytes_total"] == 8000
     assert seen["sent_bytes_total"] == 4000
     assert seen["mailbox_bytes"] == 8000
-    assert seen["mailbox_limit_bytes"] == 4 << 30
+    assert seen["mailbox_limit_bytes"] == host.info.max_bytes
     assert seen["mailbox_models"] == 2
     assert seen['round{training="t"}'] == 1
     assert seen['fetches_total{outcome="served"}'] == 1

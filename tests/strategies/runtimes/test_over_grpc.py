@@ -151,7 +151,7 @@ def test_a_peer_that_is_full_is_a_failure_that_says_what_to_raise() -> None:
     assert re.match(
         r"round 2: the peer holds \d+ bytes of its limit of 200, so a model of ", reason
     )
-    assert "Raise the limit with the option --max-memory of flwr-gossip peer" in reason
+    assert "Raise the limit with the option --max-memory of flwr-gossip join" in reason
     assert list(result.failures) == [2]
     assert {one.holder for one in result.missing_models} == {2}
     final = expected(result, 3)[list(result.served_slots)]

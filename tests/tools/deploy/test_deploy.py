@@ -511,7 +511,7 @@ def test_a_sites_unit_keeps_texts_as_they_are_and_the_proxys_password_out(invita
     Path("a %h.toml").write_text('key = "sesame"')
     flags = ["--node-config=a %h.toml", "--any-app"]
     unit = CliRunner().invoke(app, ["join", str(file), *flags, "--systemd"]).stdout
-    assert exec_start(unit)[1:] == ["join", str(file), "--max-memory=4GiB", *flags]
+    assert exec_start(unit)[1:] == ["join", str(file), *flags]
     assert len(re.findall("^User=", unit, re.MULTILINE)) == 1
     assert "sesame" not in unit and "CAP_NET_BIND_SERVICE" not in unit
     variables = Path(re.search(r"^EnvironmentFile=(.*)$", unit, re.MULTILINE)[1])

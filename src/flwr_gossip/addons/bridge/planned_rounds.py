@@ -467,7 +467,7 @@ def policy_for(strategy: ProjectStrategy, plan: Plan, arguments: StartArguments)
             text = (
                 "max_staleness gains nothing, since code of your %s runs in each round: a function "
                 "for the train config or metrics, or a subclass. Remove that code, or use "
-                "serverless(strategy, wait_for=0.8) instead."
+                "serverless(strategy, wait_for=0.8, secure=False) instead."
             )
             log(WARNING, text, info.name)
         # That code may also begin to evaluate in a later round.

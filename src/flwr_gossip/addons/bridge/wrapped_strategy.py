@@ -207,7 +207,8 @@ def _check(project: Any, info: StrategyInfo, planner: Decentralized) -> None:
     if planner.settings.wait_for < 1:
         raise PlanError(
             f"wait_for is {planner.settings.wait_for!r}, which {name} supports only by itself, in "
-            "its own start(...). Leave it out, or use serverless(strategy, wait_for=...)."
+            "its own start(...). Leave it out, or use serverless(strategy, wait_for=..., "
+            "secure=False)."
         )
     if getattr(planner, "learning_rates", ()):
         raise PlanError(

@@ -18,8 +18,9 @@ def serverless(
     compute the means that it asks for. The ServerApp fetches a mean only if code reads it, or has
     read those of the last two rounds.
 
-    The updates are masked, so that other sites and the ServerApp get only means. The log says if
-    an option rules that out, and ``secure=False`` turns it off.
+    The updates are masked, so that other sites and the ServerApp get only means. Some options
+    rule that out, such as a sparse ``topology``, ``wait_for``, and all codecs but the update
+    codecs. A deployment needs ``secure=False`` with them, which turns the masks off.
 
     Parameters
     ----------
@@ -52,7 +53,8 @@ def serverless(
     ------
     PlanError
         If the strategy reads the numbers of a single node's model: at once for Flower's own
-        classes, and otherwise in the round in which it does, with the line.
+        classes, and otherwise in the round in which it does, with the line. From ``start``, if an
+        option rules out the masks of a new run on real peers, and ``secure=False`` is missing.
 
     Notes
     -----
@@ -98,7 +100,8 @@ def serverless(
       mean.
     - If dropouts leave no safe way to repeat a masked sum, its replies become failures. If your own
       code has averaged them by then, that mean is the model which they were trained from.
-    - If no round counts, ``result.arrays`` are the initial ones, and not empty.
+    - If no round counts, ``result.arrays`` are the initial ones, and not empty. A run in which
+      every masked sum was lost raises ``NoNodesLeft``.
     - Integer arrays get their true mean. The old API's FedAvg turns them into zeros, unless it has
       ``inplace=False``.
     - Only the first local update may return other shapes than it got.

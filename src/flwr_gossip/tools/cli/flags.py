@@ -25,7 +25,6 @@ from flwr_gossip.server_free.runs.saved_models import default_models_folder
 from flwr_gossip.server_free.support.validation import check_number
 
 UNITS = {"": 1, "K": 10**3, "M": 10**6, "G": 10**9, "KI": 2**10, "MI": 2**20, "GI": 2**30}
-DEFAULT_MAX_MEMORY = "4GiB"
 
 _ENCRYPTION = "Encryption"
 _LOCAL = "Access for this machine's ClientApps"
@@ -39,6 +38,14 @@ Direct = Annotated[
         "--direct",
         help="Connect directly to the sites that have this flag too, also behind NAT, instead of "
         "through the relay. They learn this machine's IP address, and pass its firewall.",
+    ),
+]
+MaxMemory = Annotated[
+    str | None,
+    typer.Option(
+        metavar="SIZE",
+        help="Memory limit for stored models. By default half of the machine's memory, and at "
+        "least 4GiB.",
     ),
 ]
 
@@ -95,9 +102,7 @@ class PeerOptions:
             rich_help_panel=_ENCRYPTION,
         ),
     ] = None
-    max_memory: Annotated[
-        str, typer.Option(metavar="SIZE", help="Memory limit for stored models.")
-    ] = DEFAULT_MAX_MEMORY
+    max_memory: MaxMemory = None
     store: Annotated[
         str | None,
         typer.Option(
@@ -153,7 +158,7 @@ class PeerOptions:
             advertise=self.advertise,
             local=self.local,
             tls=tls,
-            max_bytes=parse_size(self.max_memory, "--max-memory"),
+            max_bytes=parse_max_memory(self.max_memory),
             store=self._store(flower_options),
             metrics=self.metrics,
             save_models=self._models_folder(),
@@ -195,6 +200,11 @@ class PeerOptions:
                 "makes its own key"
             )
         return TlsFiles(self.ssl_certfile, self.ssl_keyfile, self.ssl_ca_certfile)
+
+
+def parse_max_memory(text: str | None) -> int | None:
+    """Return the value of ``--max-memory`` in bytes, or None to let the peer choose."""
+    return None if text is None else parse_size(text, "--max-memory")
 
 
 def parse_size(text: str, field: str) -> int:

@@ -101,6 +101,9 @@ def arguments_of(candidate: Candidate, strategy: StrategyFacts, num_rounds: int)
         arguments["num_active"] = candidate.active
     if candidate.codec != "none":
         arguments["codec"] = candidate.codec
+    is_robust = strategy.protection == "robust"  # that rules out the masks
+    if candidate.wrapper == "serverless" and is_robust and "secure" not in strategy.kept:
+        arguments["secure"] = False
     if candidate.wrapper == "Gossip":
         # This is its default for the project's rounds. A trial has more, which must not change it.
         period = auto_period(strategy.num_rounds)

@@ -19,7 +19,7 @@ from flwr_gossip.server_free.peers.addresses import HostPort, parse_host_port
 from flwr_gossip.server_free.peers.tunnel.proxies import find_proxy
 from flwr_gossip.server_free.support.logs import printable
 from flwr_gossip.server_free.support.versions import flower_version, untested_flower
-from flwr_gossip.tools.cli.flags import DEFAULT_MAX_MEMORY, Direct, parse_size
+from flwr_gossip.tools.cli.flags import Direct, MaxMemory, parse_max_memory
 from flwr_gossip.tools.cli.node_configs import read_entries
 from flwr_gossip.tools.cli.peer import STOP_SIGNALS, hangup, on_stop_signal
 
@@ -106,9 +106,7 @@ def join_coordinator(
         list[str] | None,
         typer.Option(help="Further entries for the app, as in 'data=\"/srv\"', or a TOML file."),
     ] = None,
-    max_memory: Annotated[
-        str, typer.Option(metavar="SIZE", help="Memory limit for stored models.")
-    ] = DEFAULT_MAX_MEMORY,
+    max_memory: MaxMemory = None,
     systemd: _Systemd = False,
     direct: Direct = False,
     app: Annotated[
@@ -166,7 +164,7 @@ def join_coordinator(
     if any((folder / ".git").exists() for folder in file.parents):
         hide_invitations(file.parent)
     address = None if advertise is None else public_address(advertise, "--advertise")
-    parse_size(max_memory, "--max-memory")
+    parse_max_memory(max_memory)
     values, config_file = read_entries("--node-config", node_config or ())
     approval = None
     if app is not None:
@@ -188,7 +186,8 @@ def join_coordinator(
         print(_EXPOSES, file=sys.stderr)
         route = "directly if they can, and otherwise through the relay"
     if systemd:
-        words = ["join", str(file), f"--max-memory={max_memory}"]
+        words = ["join", str(file)]
+        words += [f"--max-memory={max_memory}"] if max_memory else []
         words += [f"--advertise={address}"] if address else []
         words += ["--direct"] if direct else []
         if values and config_file is None:  # every user can read a unit

@@ -21,7 +21,6 @@ from flwr_gossip.server_free.peers.addresses import HostPort, parse_host_port
 from flwr_gossip.server_free.runs.writer import is_held
 from flwr_gossip.server_free.sites.invited import read_record
 from flwr_gossip.server_free.support.logs import format_count
-from flwr_gossip.tools.cli.flags import DEFAULT_MAX_MEMORY
 
 from .coordinator import Coordinator
 from .invitations import read_invitation
@@ -106,7 +105,7 @@ def local_deployment(
             invitation = read_invitation(home / f"{name}.invite")
             invitation = replace(invitation, address=str(address), relay=str(relay))
             show_site = partial(show, name)
-            site = Site(invitation, advertise, config, DEFAULT_MAX_MEMORY, show_site, is_trial=True)
+            site = Site(invitation, advertise, config, None, show_site, is_trial=True)
             sites.append(site)
         start(sites, _START_S + _SITE_START_S * len(sites))
         for future in futures:

@@ -139,7 +139,7 @@ class Site:
     invitation: Invitation
     advertise: HostPort | None
     node_config: Mapping[str, object]
-    max_memory: str
+    max_memory: str | None
     echo: Callable[[str], None]
     direct: bool = False
     approval: Approval | None = None
@@ -264,7 +264,8 @@ class Site:
             addresses.append("--direct")
         return [
             *(find_program("flwr-gossip"), "peer", *addresses),
-            *(f"--store={folder / 'store'}", f"--max-memory={self.max_memory}"),
+            *([f"--max-memory={self.max_memory}"] if self.max_memory else []),
+            f"--store={folder / 'store'}",
             f"--save-models={(sites_folder() / self.invitation.folder_name).absolute()}",
         ]
 

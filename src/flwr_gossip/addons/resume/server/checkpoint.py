@@ -151,6 +151,7 @@ class Checkpoint:
             whole_models=spec.whole_models,
             one_part_each=spec.one_part_each,
             as_server=spec.initial.replaces_server,
+            is_masked=spec.is_masked,
         )
         with self._required():
             self._write_model(INITIAL, spec.initial.full_model)

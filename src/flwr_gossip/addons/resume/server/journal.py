@@ -84,6 +84,8 @@ class RunHeader(msgspec.Struct):
         The default of that option in the release that began the training, if it was another one.
     rows_by_position : str, optional
         The digest of a user's graph, if that release ignored the names of its nodes.
+    is_masked : bool
+        True if the training began with the default masks.
     """
 
     version: str
@@ -97,6 +99,7 @@ class RunHeader(msgspec.Struct):
     predates_0_15: bool = False
     unreturned: str | None = None
     rows_by_position: str | None = None
+    is_masked: bool = False
     format: int = CHECKPOINT.number
 
 

@@ -89,6 +89,7 @@ class EarlierRun(Resuming):
             self.site_metrics = self._saved.header.run.get("site_metrics", False)
             self.seed = self._saved.header.run["seed"]
             self.predates_0_15 = self._saved.header.predates_0_15
+            self.began_unmasked = not self._saved.header.is_masked
 
     def close(self) -> None:
         """Stop watching the user's code."""

@@ -26,7 +26,7 @@ from flwr.app import ConfigRecord, RecordDict
 from msgspec import structs
 
 from flwr_gossip.addons.late_sites.server.late_sites import Attendance, LateSites
-from flwr_gossip.addons.secure.server.masked_run import failed_trainings
+from flwr_gossip.addons.secure.server.masked_run import MaskedRun, failed_trainings
 from flwr_gossip.server_free.arrays.layouts import Names
 from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.flower_internals import from_record
@@ -200,7 +200,11 @@ class DirectedSteps:
             return None
         self._averaged = frozenset(all_weights)
         self._run.apply(NodeChange(contributions=(Contributions(weights={round: all_weights}),)))
-        if self._run.spec.is_masked:  # the integers of a sum are precise only for usual weights
+        if self._run.spec.is_masked:
+            nodes = self._run.state.plan.active(round)
+            members = {nodes[slot] for slot, weight in all_weights.items() if weight}
+            self._run.addon(MaskedRun).add_mean(round, members)
+            # The integers of a sum are precise only for usual weights.
             _, exponent = math.frexp(max(all_weights.values()))
             if abs(exponent) > _USUAL_EXPONENT:
                 all_weights = {slot: math.ldexp(w, -exponent) for slot, w in all_weights.items()}
@@ -272,6 +276,7 @@ class DirectedSteps:
         run, roster = self._run, self._run.roster
         readmit(run)  # nodes that have returned get the model too
         self.serve(ref)
+        self._loop.check_trained()  # the last sum comes after the last training
         self._loop.check_exchange()
         # Not earlier: the peers must not treat a late node as absent while its update is read.
         self._check_late()
