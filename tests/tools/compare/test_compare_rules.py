@@ -595,6 +595,11 @@ def test_a_protection_is_never_given_up(tmp_path, option):
     assert f"{name}={value}" in "".join(code_of(TELEPORTATION, facts, SETUP, 5))
 
 
+def test_a_line_that_cannot_have_masks_says_so():
+    facts = project_of(converted(robust=1)()).facts
+    assert 'codec="update:int8", secure=False, robust=1)' in code_of(INT8, facts, SETUP, 5)[-1]
+
+
 def test_a_switch_keeps_a_run_closed_to_new_nodes(tmp_path):
     found = answer(tmp_path, MadeUp({GOSSIP: 0.5}, converted(admit_new_nodes=False)))
 
