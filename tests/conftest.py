@@ -163,10 +163,18 @@ def early_parts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def wide_model() -> Iterator[None]:
+def wide_model(no_small_arrays: None) -> Iterator[None]:
     """Let ``quadratic_app`` train a model that "bf16" and "fp16" round."""
     with import_module("support.apps").wide_matrix():
         yield
+
+
+@pytest.fixture
+def no_small_arrays(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let codecs round even a tiny model, and its smallest arrays."""
+    from flwr_gossip.server_free.arrays.roles import small_size
+
+    monkeypatch.setattr(small_size, "__defaults__", (0, 0.0))
 
 
 @pytest.fixture

@@ -120,7 +120,6 @@ class FedAdagrad(ServerOptimizer):
 
     # "server-scale" is sqrt(v), since v itself would underflow in half precision.
     own: ClassVar[tuple[str, ...]] = (*ServerOptimizer.own, "server-scale")
-    _is_adaptive: ClassVar[bool] = True  # read by the compatibility rules for options
 
     def step(self, round: int, mean: Array, *state: Array) -> tuple[Array, ...]:
         """Return x, m and sqrt(v)."""

@@ -13,7 +13,7 @@ from flwr_gossip.server_free.simulation import Network
 from support.apps import over_grpc, peers, play
 
 NODES, ROUNDS, STOP = 4, 4, 2
-PRETRAINED, *SHIFTS = np.random.default_rng(0).normal(size=(NODES + 1, 2000))
+PRETRAINED, *SHIFTS = np.random.default_rng(0).normal(size=(NODES + 1, 5000))
 SLOW = pytest.mark.slow
 
 STRATEGIES = {
