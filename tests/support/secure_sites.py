@@ -5,6 +5,7 @@ from contextlib import ExitStack, contextmanager
 import numpy as np
 
 from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.types import Ready
 from support.apps import initial, local_update, to_vector
 
 
@@ -18,6 +19,12 @@ def tls_peers(number, folder, **options):
 
     with ExitStack() as stack:
         yield [stack.enter_context(host(node)) for node in range(number)]
+
+
+def held(host, training, id):
+    """Return the arrays that a peer has under an id, without counting as one of their readers."""
+    answer = host.mailbox.peek(training, id, reader=-1)
+    return answer.model.decoded() if isinstance(answer, Ready) else {}
 
 
 def fedavg(members_by_round, weight=lambda node: node + 1):
