@@ -22,8 +22,8 @@ INSTALL_LOG := .venv/pip.log
 NEW_ENOUGH := 'import sys; sys.exit(sys.version_info < (3, 11))'
 ARGS ?=
 
-BENCHMARKS := codecs exact_average in_process interfaces peer_throughput race relay robust \
-    shared_noise site_memory slow_site speed
+BENCHMARKS := codecs exact_average in_process interfaces large_model peer_throughput race relay \
+    robust shared_noise site_memory slow_site speed
 STRESS_TESTS := faults hostile soak
 
 # More processes than two cores, since many tests wait. The quick ones wait little, and each process
