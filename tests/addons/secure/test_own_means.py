@@ -14,8 +14,9 @@ from flwr_gossip import gossip_mod, serverless
 from flwr_gossip.addons.secure.client.means import MaskedMeans
 from flwr_gossip.addons.secure.client.transport import Purpose
 from flwr_gossip.addons.secure.protocol import Step
+from flwr_gossip.addons.serverless.client.directed_exchange import DirectedExchange
 from flwr_gossip.server_free.flower_internals import from_record, to_record
-from support.apps import CrashingApp, over_grpc, play
+from support.apps import Crash, CrashingApp, over_grpc, play
 from support.secure_stage import Death, dying
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("running_clock", "patient_probes")]
@@ -149,3 +150,25 @@ def test_a_single_reply_that_is_only_kept_stays_at_its_site(hosts):
     with summed_arrays() as found:
         run(KeepsOne, over_grpc(hosts))
     assert found == {1: [NAMES]}
+
+
+def test_the_death_of_a_models_only_recipient_costs_only_its_reply(hosts):
+    class Personal(FedAvg):
+        def configure_train(self, server_round, arrays, config, grid):
+            messages = list(super().configure_train(server_round, arrays, config, grid))
+            for message in messages:
+                scale = np.float32(1 + message.metadata.dst_node_id % 1000 / 1e4)
+                model = {name: scale * array for name, array in from_record(arrays).items()}
+                message.content = RecordDict({"arrays": to_record(model), "config": config})
+            return messages
+
+    store = DirectedExchange._store
+
+    def die_at_node_2(exchange, *arguments):
+        if exchange.peer_client.context.node == 2:
+            raise Crash
+        store(exchange, *arguments)
+
+    with patch.object(DirectedExchange, "_store", die_at_node_2), summed_arrays() as found:
+        result = run(Personal, over_grpc(hosts), rounds=2, join_timeout=1)
+    assert found == {1: [NAMES], 2: [NAMES]} and list(result.failures) == [2]

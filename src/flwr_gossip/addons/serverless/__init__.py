@@ -14,5 +14,5 @@ The nodes do what the strategy does. If it
   rounds, the next one comes with the nodes' evaluation, even if it stays unread.
 - discards a round, they go on from the model before it.
 - changes the mean, or goes on from an earlier one, they get that model from the server and pass it
-  on. Two of them get it, in case one dies.
+  on. Two of its recipients get it, in case one dies.
 """
