@@ -555,12 +555,13 @@ class TrainingState:
         budget, now, dropped = 0 if low_memory else RETRY_BYTES, time.monotonic(), []
         # With a checkpoint, a reader may die and need the model again much later.
         extends_retries = self.checkpointed or now < self._retries_until
+        start_round = self._round_of_sealed_start()
         # Newest first: they are the likeliest to be asked for.
         for round in sorted({*old_rounds, *early_rounds}, reverse=True):
             if round in (0, self.checkpoint):
                 continue
             for id, entry in list(self._rounds.get(round, {}).items()):
-                if id.kind == Kind.ORDERED and round == self._round_of_sealed_start():
+                if id.kind == Kind.ORDERED and round == start_round:
                     continue
                 if entry.keep or (round in early_rounds and round > last_unneeded.get(id.kind, 0)):
                     continue

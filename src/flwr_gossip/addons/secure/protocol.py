@@ -33,7 +33,7 @@ mask. The first roster is a majority of the members that have not declined, and 
 many or three, so a member that is cut off never takes its own input for the sum. A network that
 splits during a sum may thus give two results, which have no input in common. A member that restarts
 has forgotten what it has sent, and must decline. Like the rule above, this has had no outside
-review.
+review. The survey is exempt (``is_rough``): two of them show only a member's rough bounds.
 
 **Differences from the paper.** The primitives are X25519, HKDF and AES-256-CTR from
 ``cryptography``.
@@ -278,6 +278,10 @@ class Member:
     def _hello(self) -> Next:
         if skipped := self._objection(self._candidates, hiding=self._candidates):
             return skipped
+        # Members that have had another roster may have given the sum up for this reason already.
+        may_differ = self.attempt and self.params.allows_few
+        if may_differ and self.shortage_in and (reason := self.shortage_in(self._group())):
+            return Skipped(reason)
         return self._enter_step(Step.HELLO, self._candidates, self._own_hello())
 
     def _after_hellos(self, received: ReceivedMessages) -> Next:
@@ -444,8 +448,9 @@ class Member:
         return None
 
     def _group(self) -> Group:
-        hiding = frozenset(node for node, hello in self._hellos.items() if hello.hides)
-        return Group(tuple(self._hellos), hiding, {n: h.about for n, h in self._hellos.items()})
+        hellos = {node: hello for node, hello in self._hellos.items() if node in self._candidates}
+        hiding = frozenset(node for node, hello in hellos.items() if hello.hides)
+        return Group(tuple(hellos), hiding, {node: hello.about for node, hello in hellos.items()})
 
     # ----- messages
 

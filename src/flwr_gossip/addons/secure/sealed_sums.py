@@ -44,7 +44,7 @@ class Header(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
     survey: bytes
     size: Annotated[int, msgspec.Meta(ge=1, le=MOST_MEMBERS)]
-    weight: Annotated[float, msgspec.Meta(gt=0)]
+    weight: Annotated[float, msgspec.Meta(gt=0, le=1e300)]
     head: bytes
     own_masks: SecretByNode
     public_keys: SecretByNode
@@ -75,6 +75,8 @@ class SealedSum(NamedTuple):
         """
         header, private = self.header, bytes.fromhex(key)
         try:
+            if header.grown.keys() - roles.growing.keys():
+                raise ValueError("an array has grown that cannot")
             keys = [
                 sealed_mask(own_mask, private, header.public_keys[node])
                 for node, own_mask in header.own_masks.items()
@@ -115,11 +117,16 @@ def pack_part(part: Body) -> bytes:
 
 
 def unpack_sum(
-    content: bytes | memoryview, parts: Mapping[int, bytes | memoryview], signature: Signature
+    content: bytes | memoryview,
+    parts: Mapping[int, bytes | memoryview],
+    signature: Signature,
+    max_members: int,
 ) -> tuple[SealedSum, Model | None]:
     """Undo :meth:`SealedSum.packed`, given node -> its part; raises ``WireError`` if invalid."""
     try:
         packed = msgspec.msgpack.decode(content, type=_Packed)
+        if max(len(packed.header.own_masks), packed.header.size) > max_members:
+            raise ValueError(f"it has more than {max_members} members")
         if isinstance(packed.total, str):
             members = sorted(packed.header.own_masks)
             if missing := set(members) - parts.keys():

@@ -26,7 +26,7 @@ from .deferred import record_of
 Weights = Mapping[int, float]
 """The index of a reply in its round -> its weight."""
 
-_ARRAYS_OF_A_LAYER = 2
+_MOST_SINGLE_ARRAYS = 16
 
 _HEADER_BYTES = sys.getsizeof([]) - [].__sizeof__()
 """``sys.getsizeof`` adds these for the garbage collector, but not to the size of ``bytes``."""
@@ -109,12 +109,12 @@ class TrainedModels:
         """Return the arrays that code will probably read with these weights; none for all.
 
         Code reads a mean before it has shown the next array's weights, and each sum is an order. So
-        the previous round is the guide. Without one, a few arrays with the round's only weights
+        the previous round is the guide. Without one, many arrays with the round's only weights
         stand for the whole model.
         """
         key = shares_of(weights)
         position, read = list(self.read).index(key), self.read[key]
-        if not self.expected and len(self.read) == 1 and len(read) > _ARRAYS_OF_A_LAYER:
+        if not self.expected and len(self.read) == 1 and len(read) > _MOST_SINGLE_ARRAYS:
             return set()
         arrays = read.union(*self.expected[position : position + 1])
         for pending in list(self.sums.values()):

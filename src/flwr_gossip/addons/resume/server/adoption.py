@@ -33,6 +33,7 @@ from flwr_gossip.server_free.support.logs import log, node_list, rounds_text, sa
 from flwr_gossip.server_free.support.names import node_name
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.values.order import SegmentOrder, Task, UserRecords
+from flwr_gossip.strategies.values.outcome import ModelOrderChange
 from flwr_gossip.strategies.values.spec import new_key
 from flwr_gossip.strategies.values.summed_round import Replay
 
@@ -68,6 +69,7 @@ class Adoption:
             return
         survey = self._survey = self._register()
         self._count_unreported(saved, survey)
+        self._find_opened(survey)
         order = saved.adoptable if run.spec.adopted else None
         work_or_reason: FinishedWork | str = ""
         if order and saved.summed:
@@ -140,6 +142,15 @@ class Adoption:
         roster.check_alive()
         by_node = {node: section_in(report).progress for node, report in reports.items()}
         return {node: progress for node, progress in by_node.items() if progress}
+
+    def _find_opened(self, survey: Survey) -> None:
+        """Record the sites that have replaced the checkpoint's sealed sum by its mean."""
+        current = self.run.state.current
+        if current and current.sealed:
+            opened = current.round, current.number
+            holders = tuple(node for node in sorted(survey) if opened in survey[node].ordered)
+            current = structs.replace(current, holders=holders, stored=current.round)
+            self.run.remember(ModelOrderChange(current=current))
 
     def _count_unreported(self, saved: SavedRun, survey: Survey) -> None:
         """Notify the privacy ledger of possibly uncounted work on the unfinished order."""

@@ -123,6 +123,9 @@ class MaskedMeans:
             )
             end, _, model = masked_mean(addend, params, replace(transport, survey=survey))
             if not addend.remaining:
+                is_whole = isinstance(end, Opened) and params.planned == {*end.group.members}
+                if not is_whole and survey + 1 < SURVEYS:  # others may have lost more members
+                    replace(transport, purpose=Purpose.SURVEY, survey=survey + 1).decline()
                 break
             least = min(SMALLEST_GROUP, len(addend.remaining))
             params = replace(params, planned=addend.remaining, quorum=least, counts_quorum=False)

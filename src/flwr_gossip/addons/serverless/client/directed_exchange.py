@@ -90,6 +90,10 @@ class DirectedExchange:
         """Try this node's parent in the broadcast tree, then the holders; None if all fail."""
         order, node = self.model_order.order, self.peer_client.context.node
         model, no_wait = order.model, without_waiting(self.timeouts)
+        if (
+            model.sealed and model.sealed.key and not model.holders
+        ):  # they may have opened it by now
+            model = structs.replace(model, holders=model.sealed.holders, stored=model.round)
         slot = self.plan.slot(node, last) if last else None
         speeds = self.options.sharing.speeds
         remote = Holders.of([n for n in model.holders if n != node], speeds)

@@ -113,6 +113,7 @@ class DirectedRounds(Rounds):
         self._means: _Means = WeakValueDictionary()  # of the latest round
         self._expected: ModelRef | None = None  # the mean that the strategy is about to ask for
         self._has_begun = False
+        self._has_returned = False  # True once the loop has ended, and named its final model
         self._trains_current = False  # True if all nodes have trained the model of Flower's loop
         self._start: ArrayRecord | None = None  # the latest round's start, while watching for steps
         # If transfers take time, the run may advise a codec even though it has none.
@@ -283,6 +284,9 @@ class DirectedRounds(Rounds):
             self._watch_step(ref, 1)
         if "start" not in self._strategy.strategy_info.overridden:  # else it returns its own copy
             ref = self._store.final(ref)
+        # The last mean of a project's own loop may be one for a log, or have yet to get noise.
+        is_final = self._has_returned or not self._strategy.strategy_info.has_own_loop
+        self._store.readers.add(ref, (), is_global=is_final)
         self._steps.finish(ref)
 
     def close(self, final: Any | None) -> None:
@@ -291,7 +295,12 @@ class DirectedRounds(Rounds):
             with suppress(ModelError):  # the sites keep the model that they know
                 self._store.use_as_model(self._known.ref_of(final))
                 self._current, self._last_used = final, None
+                self._has_returned = True
+        was_stopped = self._is_complete and self._run.state.is_over
         self.complete(is_done=True)
+        has_own_loop = self._strategy.strategy_info.has_own_loop
+        if was_stopped and has_own_loop and self._has_returned and self._run.spec.is_masked:
+            self.finish()
         self._fetch_kept()
 
     def save_models(self) -> None:

@@ -56,6 +56,7 @@ from flwr_gossip.strategies.values.outcome import (
 )
 
 from .access import ModelRef
+from .model_orders import is_masked
 from .model_store import ModelStore
 from .uploads import shared_form
 
@@ -185,7 +186,8 @@ class DirectedSteps:
         sent, self._sent = self._sent, None
         self._loop.check_nodes(lambda: self.serve(sent) if sent else None)
         self._loop.end_training()
-        self._loop.check_exchange()
+        if not self._run.state.is_over:  # else `finish` does, when the last mean has been computed
+            self._loop.check_exchange()
 
     def mean(self, round: int, weights: Mapping[int, float], names: Names) -> ModelAtNodes | None:
         """Return the recipe for the mean of the latest round's replies, with ``weights`` by slot.
@@ -295,7 +297,8 @@ class DirectedSteps:
             return set()
         # Sites that are absent now get it later from any node that has taken part in this order.
         nodes = sorted(roster.live if len(roster.live) < len(roster.members) else roster.saving)
-        self.store.readers.add(ref, nodes, is_global=True)
+        if is_masked(run) and not (nodes := sorted(self.store.readers.among(ref, set(nodes)))):
+            return savers
         averagers = self.store.make_ready(ref, nodes, trains=False)
         model = self.store.order(ref, nodes, trains=False, averagers=averagers)
         tasks = dict.fromkeys(nodes, EvaluationTask(slot=0, evaluate=False))

@@ -72,7 +72,8 @@ class MeanChanges:
         try:
             if masks and mean.sealed:
                 parts = {n: r.part for n, r in answers.reports.items() if r.part is not None}
-                sealed, sent = unpack_sum(change, parts, mean.summed(spec.signature))
+                max_members = answers.reports[sender].request.run.plan_content.num_nodes
+                sealed, sent = unpack_sum(change, parts, mean.summed(spec.signature), max_members)
                 model = sealed.mean(mean.sealed.key, sent or start, masks.update_bits, roles)
                 check_signature(roles.ungrown(model), mean.summed(spec.signature), "it")
             else:
