@@ -15,8 +15,10 @@ from flwr.serverapp.strategy import FedAdam, FedAvg
 from flwr_gossip.addons.resume.server.summed_round import SUMMED_ROUND
 from flwr_gossip.addons.secure.client.means import MaskedMeans
 from flwr_gossip.server_free.errors import CheckpointError
+from flwr_gossip.server_free.flower_internals import old
 from flwr_gossip.strategies import serverless
 from support.apps import Crash, to_record, to_vector
+from support.flower_projects import Project
 from support.stateful_sites import Killed, assert_same, deployed_sites, mortal
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("running_clock", "patient_probes")]
@@ -127,8 +129,16 @@ def summing(before):
         yield
 
 
-@pytest.mark.parametrize("step", [AFTER_SUM, IN_EVALUATION])
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize(
+    ("case", "step"),
+    [
+        *((case, IN_EVALUATION) for case in CASES),
+        ("evaluate_fn", AFTER_SUM),
+        ("optimizer", "after tasks 1"),
+        ("two means", "after tasks 1"),
+        ("subclass", "after tasks 3"),
+    ],
+)
 def test_the_result_is_that_of_an_unbroken_run(sites, tmp_path, case, step):
     sums, expected_sums = [], []
     with summing(sums.append):
@@ -141,7 +151,7 @@ def test_the_result_is_that_of_an_unbroken_run(sites, tmp_path, case, step):
     assert not (tmp_path / SUMMED_ROUND).exists()
 
 
-@pytest.mark.parametrize("case", ["subclass", "evaluate_fn", "two means", "optimizer"])
+@pytest.mark.parametrize("case", ["subclass", "two means", "optimizer"])
 def test_the_heaviest_site_is_gone_and_stays_in_the_mean(sites, tmp_path, case):
     die_at(IN_EVALUATION, sites, case, checkpoint=tmp_path)
     lose(sites, HEAVIEST)
@@ -201,6 +211,35 @@ def test_another_sample_gets_the_replies_of_the_first(sites, tmp_path):
         result = run(sites, AtRandom, resume=tmp_path)
     assert sum(count for (_, round), count in sites.trained.items() if round == 2) == 3
     assert_same_start(result, unbroken(AtRandom))
+
+
+class OldAtRandom(old.FedAvg):
+    def configure_fit(self, server_round, parameters, client_manager):
+        pairs = super().configure_fit(server_round, parameters, client_manager)
+        return sorted(pairs, key=lambda pair: pair[0].node_id)[choice()]
+
+
+@pytest.mark.parametrize("sample", [slice(1, None), slice(None, 3)])
+def test_the_old_api_gets_the_same_results_again(sites, tmp_path, sample):
+    def serve(**options):
+        initial = old.ndarrays_to_parameters(project.initial)
+        return project.serve(
+            serverless(
+                OldAtRandom(
+                    initial_parameters=initial, on_fit_config_fn=lambda round: {"round": round}
+                ),
+                **options,
+            )
+        )[0]
+
+    project = Project(rounds=2, hosts=sites.hosts)
+    with mortal(lambda step: step == AFTER_SUM), pytest.raises(Killed):
+        serve(checkpoint=tmp_path)
+    with patch(f"{__name__}.choice", lambda: sample):
+        arrays = serve(resume=tmp_path)
+    assert len(project.asked("train")[2]) == 3
+    for array, expected in zip(arrays, serve(), strict=True):
+        np.testing.assert_allclose(array, expected, 1e-9)
 
 
 def test_a_failed_training_stays_a_failure(sites, tmp_path):

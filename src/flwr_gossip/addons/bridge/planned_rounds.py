@@ -1,10 +1,10 @@
 """Serves a project's strategy from rounds in which a fixed plan decides how models are mixed.
 
 The ServerApp uses these rounds in two cases. A Flower class without callbacks has rounds that are
-known in advance, so the nodes train long segments, whose replies are buffered and handed out round
-by round. Or Gossip, Teleportation or an option such as a sparse topology gives each node its own
-model. The strategy then still writes the configs, and under ``serverless`` chooses the nodes, but a
-change to the mean stops the run.
+known in advance, so without masks the nodes train long segments, whose replies are buffered and
+handed out round by round. Or Gossip, Teleportation or an option such as a sparse topology gives
+each node its own model. The strategy then still writes the configs, and under ``serverless``
+chooses the nodes, but a change to the mean stops the run.
 
 Models are passed as *contents*, the containers of arrays inside Flower's records, and are fetched
 lazily. Under Gossip and Teleportation, the plan picks the trainers (``imposes_nodes``); a
