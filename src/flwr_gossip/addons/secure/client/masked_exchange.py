@@ -92,7 +92,7 @@ class MaskedGroup:
             return Pooled(None, training)
         mean = {spec.name: message[spec.name] for spec in self.signature}
         training = replace(training, examples=metadata.examples or 0.0, rounded={})
-        return Pooled(mean, training, metadata.missing_slots, metadata.failed_slots)
+        return Pooled(mean, training, metadata.missing_slots or (), metadata.failed_slots)
 
 
 def left_out(peer_client: PeerClient, id: ModelId, has_failed: bool) -> Missing:
