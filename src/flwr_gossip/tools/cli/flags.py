@@ -44,7 +44,7 @@ MaxMemory = Annotated[
     str | None,
     typer.Option(
         metavar="SIZE",
-        help="Memory limit for stored models. By default half of the machine's memory, and at "
+        help="Memory limit for stored models, by default half of the machine's memory and at "
         "least 4GiB.",
     ),
 ]
