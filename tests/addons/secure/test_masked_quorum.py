@@ -37,7 +37,8 @@ def test_a_member_that_excludes_others_twice_is_not_left_alone_with_one(hosts):
 
 
 def test_a_roll_call_believes_nobody_about_the_node_itself():
-    means = MaskedMeans(SimpleNamespace(context=SimpleNamespace(node=0)), None, None, frozenset)
+    peer_client = SimpleNamespace(context=SimpleNamespace(node=0))
+    means = MaskedMeans(peer_client, None, SimpleNamespace(masks=None), frozenset)
     claims = {
         4: SumMessage(Pass(), (np.array([len(Lack) * 0, len(Lack) * 8 + Lack.FAILED], np.uint32),))
     }

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from flwr_gossip.addons.secure.client import site_rules
 from flwr_gossip.addons.secure.client.ledger import Ledger
-from flwr_gossip.addons.secure.client.transport import Purpose
+from flwr_gossip.addons.secure.client.transport import SURVEYS, Purpose
 from flwr_gossip.addons.secure.protocol import ATTEMPTS, OTHER_CONDITIONS, Step
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.arrays.models import with_metadata
@@ -134,7 +134,7 @@ def test_a_marker_is_found_only_without_the_option(tmp_path, relay, secure):
 def is_first_part(id):
     """Return whether node 0 has sent this as a part of its masked update in round 1."""
     exchange, position = divmod(id.slot >> 20, ATTEMPTS * len(Step))
-    place = exchange // 8 % len(Purpose), position
+    place = exchange // SURVEYS // 8 % len(Purpose), position
     return (id.kind, id.node, id.round, *place) == (Kind.MASKED, 0, 1, Purpose.UPDATE, Step.PARTS)
 
 
