@@ -19,8 +19,8 @@ The sender switches to another format if the default is too coarse or lacks the 
 - They use 12 bits or more for an array of fewer than 1,024 numbers. Fewer than 256 numbers are sent
   exactly, except that int8 rounds them if they are of similar size.
 - "bf16" and "fp16" send an array of at most 64 numbers exactly, and likewise such a slice in an
-  all-reduce. A regression with more coefficients is disturbed by a column that is far from zero,
-  since the coefficient's error is multiplied by the column's values.
+  all-reduce.
+- An array whose reply hides its update is sent exactly, except by choco; see :mod:`.small_replies`.
 - fp16 sends an array as bf16 if it has a change above 65504, or more than one in 1,000 below 1e-6.
 
 The size of an int4 or int8 message therefore varies, also because it is Huffman-coded. Zeros make
@@ -32,6 +32,8 @@ Scope and limits:
 - Only floating-point weights are compressed, and only if they get smaller; float64 becomes as small
   as float32. Statistics, counters and frozen layers stay exact, and an optimizer's state keeps its
   small numbers.
+- A model's smallest arrays, and so all of a small model, stay exact; see ``Roles.small``. A larger
+  regression is disturbed by a column that is far from zero, which multiplies a coefficient's error.
 - A number beyond the range of float32 raises an error that names the tensor.
 - The simulated clock counts the bytes that clients really publish. It assumes the typical size for
   the differences of ``choco``, and so do ``"auto"`` and the vectorized simulation. The size of a
