@@ -332,7 +332,7 @@ def test_integers_stay_exact() -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_parts")
 def test_small_arrays_are_exact_in_parts_and_on_the_clock(codec: str) -> None:
-    arrays = [np.linspace(1, 2, size) for size in (64, 1000, 1)]
+    arrays = [np.linspace(1, 2, size) * (-1) ** np.arange(size) for size in (64, 1000, 1)]
 
     def trained(codec: str, grid: dict[str, Any]) -> GossipResult:
         strategy = Gossip("complete", codec=codec, fraction_evaluate=0.0)
@@ -357,7 +357,7 @@ def test_small_arrays_are_exact_in_parts_and_on_the_clock(codec: str) -> None:
         ({"codec": "bf16"}, np.ones(65), False),
         ({"codec": "fp16"}, np.ones(1000, "f2"), True),
         ({"codec": "update:int8"}, np.linspace(-1, 1, 200), True),
-        ({"codec": "update:int8"}, np.ones(200), False),  # such changes are rounded after all
+        ({"codec": "update:int8"}, np.tile([3, -3.0], 100), False),  # even changes are rounded
         ({"codec": "choco:bf16"}, np.ones(8), False),
         ({"codec": "update:int8", "secure": True}, np.linspace(-1, 1, 200), False),
     ],

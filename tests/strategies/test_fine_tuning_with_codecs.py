@@ -9,6 +9,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip import Gossip, Teleportation, gossip_mod, serverless
+from flwr_gossip.server_free.compression.codec import CODECS
 from flwr_gossip.server_free.simulation import Network
 from support.apps import over_grpc, peers, play
 
@@ -104,3 +105,24 @@ def test_a_run_that_stops_early_ends_with_the_mean_of_exact_models(name, runtime
     )
     assert max(trained) < ROUNDS
     assert error(learned, np.mean(trained[max(trained)], axis=0)) < 1e-9
+
+
+@pytest.mark.parametrize("codec", [codec for codec in CODECS if codec != "none"])
+@pytest.mark.parametrize("sizes", [(4096,), (80, 4000, 20_000)], ids=["small model", "large model"])
+def test_no_codec_rounds_the_smallest_arrays(codec, sizes):
+    def trained(codec):
+        initial = ArrayRecord([np.random.default_rng(0).normal(size=size) for size in sizes])
+        strategy = Gossip("complete", codec=codec, fraction_evaluate=0.0)
+        return play(strategy, app, 3, 3, initial).arrays.to_numpy_ndarrays()
+
+    app = ClientApp(mods=[gossip_mod])
+
+    @app.train()
+    def train(message, context):
+        node = context.node_config["partition-id"]
+        arrays = [a + np.sin(node + 9 * a) for a in message.content["arrays"].to_numpy_ndarrays()]
+        content = RecordDict({"arrays": ArrayRecord(arrays), "metrics": MetricRecord()})
+        return Message(content, reply_to=message)
+
+    for size, coded, exact in zip(sizes, trained(codec), trained("none"), strict=True):
+        assert np.allclose(coded, exact, rtol=0, atol=1e-12) == (size <= 4096 or codec == "auto")

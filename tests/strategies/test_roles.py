@@ -228,6 +228,7 @@ def test_robust_mixing_measures_models_with_infinities() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_small_arrays")
 def test_rounding_errors_do_not_add_up_in_an_algorithm() -> None:
     optima = normal(256) + 0.5 * normal(NODES, 256, seed=1)
 

@@ -24,7 +24,9 @@ from flwr_gossip.strategies.planning.codec_choice import CodecChoice
 from support.apps import Crash, CrashingApp, local_update, over_grpc, peers, play
 from support.reference import dense
 
-pytestmark = pytest.mark.usefixtures("whole_segments", "early_parts", "equal_lines")
+pytestmark = pytest.mark.usefixtures(
+    "whole_segments", "early_parts", "equal_lines", "no_small_arrays"
+)
 
 INT4, INT8 = "update:int4", "update:int8"
 NODES, ROUNDS = 4, 6
@@ -134,7 +136,7 @@ def test_serverless_takes_the_codec(fraction_train):
     def trained(codec):
         random.seed(1)
         strategy = FedAvg(fraction_train=fraction_train, fraction_evaluate=0.0)
-        return run(serverless(strategy, codec=codec), nodes=6)[0]
+        return run(serverless(strategy, codec=codec), LARGE, nodes=6)[0]
 
     coded, plain = trained(INT8), trained("none")
     np.testing.assert_allclose(final(coded), final(plain), rtol=0, atol=0.03)

@@ -8,7 +8,9 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.arrays.roles import Handling
 from flwr_gossip.server_free.compression import Codec, compress, decompress
+from flwr_gossip.server_free.compression.small_replies import hides_update
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.support.rng import random_words
 from support.reference import Code, Train, Vector, choco, dense, with_algorithm
@@ -48,14 +50,17 @@ def _code(
         if codec.quantizer is None or (round == last and not codec.feeds_back):
             return vector
         model, bits, base = tensors(vector), None, None
+        handling = Handling()
         if not codec.feeds_back:  # the difference from x0 is rounded, if it is the smaller one
             bits = random_words(seed, round, f"coding {slot}")
+            scaled = (n for n, start in tensors(x0).items() if hides_update(model[n], start, False))
+            handling = Handling(frozenset(scaled))
             base = {
                 name: start
                 for name, start in tensors(x0).items()
                 if np.abs(model[name] - start).sum() < np.abs(model[name]).sum()
             }
-        seen = decompress(compress(model, codec.quantizer, bits, base), base)
+        seen = decompress(compress(model, codec.quantizer, bits, base, handling), base)
         return np.concatenate([array.astype(np.float64).ravel() for array in seen.values()])
 
     return code

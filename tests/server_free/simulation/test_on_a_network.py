@@ -149,6 +149,7 @@ def test_all_models_pass_the_relay() -> None:
     # The short arrays count as exact.
     [("bf16", 65, 130), ("bf16", 64, 512), ("fp16", 64, 512), ("block-int8:lossy", 3, 24)],
 )
+@pytest.mark.usefixtures("no_small_arrays")
 def test_compressed_models_are_mixed_and_sent(codec: str, count: int, size: int) -> None:
     strategy = Gossip("ring", codec=codec, seed=4)
     x0, *targets = np.random.default_rng(0).normal(size=(N + 1, count))

@@ -279,6 +279,7 @@ def test_validation_data_are_cast_as_the_training_data_are() -> None:
     assert 0 < outcome.best.value < np.log(2)
 
 
+@pytest.mark.usefixtures("no_small_arrays")
 def test_the_strategys_codec_holds() -> None:
     def search(codec: str) -> Any:
         _, data = quadratics(N, 300)
