@@ -336,7 +336,7 @@ def test_small_arrays_are_exact_in_parts_and_on_the_clock(codec: str) -> None:
 
     def trained(codec: str, grid: dict[str, Any]) -> GossipResult:
         strategy = Gossip("complete", codec=codec, fraction_evaluate=0.0)
-        return play(strategy, shifting_app(), 3, 2, ArrayRecord(arrays), grid=grid)
+        return play(strategy, shifting_app(shift=0.1), 3, 2, ArrayRecord(arrays), grid=grid)
 
     with peers(3) as hosts:
         results = [trained(codec, grid) for grid in (over_grpc(hosts), {"network": Network()})]
@@ -356,7 +356,7 @@ def test_small_arrays_are_exact_in_parts_and_on_the_clock(codec: str) -> None:
         ({"codec": "bf16"}, np.ones(64), True),
         ({"codec": "bf16"}, np.ones(65), False),
         ({"codec": "fp16"}, np.ones(1000, "f2"), True),
-        ({"codec": "update:int8"}, np.linspace(-1, 1, 200), True),
+        ({"codec": "update:int8"}, np.linspace(-12, 12, 200), True),
         ({"codec": "update:int8"}, np.tile([3, -3.0], 100), False),  # even changes are rounded
         ({"codec": "choco:bf16"}, np.ones(8), False),
         ({"codec": "update:int8", "secure": True}, np.linspace(-1, 1, 200), False),
@@ -367,7 +367,7 @@ def test_a_codec_that_saves_almost_nothing_says_so_once(
     options: dict[str, Any], array: Vector, is_useless: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     strategy = Gossip("complete", fraction_evaluate=0.0, **options)
-    play(strategy, shifting_app(), 3, 3, ArrayRecord([array]))
+    play(strategy, shifting_app(shift=1), 3, 3, ArrayRecord([array]))
     said = f"The codec {options['codec']!r} saves almost nothing"
     assert sum(line.startswith(said) for line in warnings_in(caplog)) == is_useless
 

@@ -208,7 +208,7 @@ def peers(number: int) -> Iterator[list[PeerHost]]:
         yield [stack.enter_context(PeerHost()) for _ in range(number)]
 
 
-def shifting_app(size: Any = lambda node, round: 0) -> ClientApp:
+def shifting_app(size: Any = lambda node, round: 0, shift: float = 0.0) -> ClientApp:
     """Return an app for any model, with a travelling record of ``size(node, round)`` numbers."""
     app = ClientApp(mods=[gossip_mod])
 
@@ -216,7 +216,7 @@ def shifting_app(size: Any = lambda node, round: 0) -> ClientApp:
     def train(msg: Message, ctxt: Context) -> Message:
         node, round = int(ctxt.node_config["partition-id"]), msg.content["config"]["server-round"]
         given = msg.content["arrays"].items()
-        moved = {k: Array(np.asarray(0.9 * v.numpy() + 0.1 * node)) for k, v in given}
+        moved = {k: Array(np.asarray(0.9 * v.numpy() + (0.1 * node + shift))) for k, v in given}
         metrics = MetricRecord({"num-examples": 1 + (node * round) % 5})
         content = RecordDict({"arrays": ArrayRecord(moved), "metrics": metrics})
         if count := size(node, round):

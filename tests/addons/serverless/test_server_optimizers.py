@@ -434,6 +434,7 @@ def test_with_updates_a_resumed_run_has_the_same_bits(project, arguments, tmp_pa
     [({}, [1, 1, 2, 1, 1]), (ORDERED, [1, 1, 1, 1, 1])],
     ids=["planned", "ordered"],
 )
+@pytest.mark.usefixtures("no_small_arrays")
 def test_with_updates_nodes_agree_after_a_lost_link(project, arguments, starts, monkeypatch):
     fetch_parts = Fetcher.fetch_parts
 
@@ -453,35 +454,13 @@ def test_with_updates_nodes_agree_after_a_lost_link(project, arguments, starts, 
 @SLOW
 @IN_PARTS
 @pytest.mark.usefixtures("running_clock", "patient_probes")
-def test_secure_sums_take_updates_only_for_a_linear_step(project, tmp_path):
-    options = {"secure": True, "codec": "update:int8"}
-    project.num_nodes, project.rounds = 3, 3
-    for name in ("FedAdam", "FedYogi", "FedAdagrad"):
-        with pytest.raises(PlanError, match="leave codec out, or use FedAvgM"):
-            project.start(serverless(make(name), **options))
-    with tls_peers(3, tmp_path) as project.hosts:
-        result = project.start(serverless(make("FedAvgM"), **options))
-    assert num_starts(project) == [1] * 3
-    assert_near_flower(project, result, "FedAvgM", 0.01)
-
-
-@SLOW
-@pytest.mark.usefixtures("running_clock", "patient_probes")
 @pytest.mark.parametrize("name", ["FedAdam", "FedAvgM"])
-def test_an_adaptive_subclass_is_refused_a_secure_sum_with_updates(name, tmp_path):
-    class Logging(getattr(new, name)):
-        def aggregate_train(self, server_round, replies):
-            return super().aggregate_train(server_round, replies)
-
-    project = Project(rounds=1)
-    project.num_nodes = 3
+def test_secure_sums_take_updates(project, name, tmp_path):
+    project.num_nodes, project.rounds = 3, 3
     with tls_peers(3, tmp_path) as project.hosts:
-        strategy = serverless(Logging(**SETTINGS[name]), secure=True, codec="update:int8")
-        if name == "FedAvgM":
-            assert project.start(strategy, **ORDERED).secure_sums
-        else:
-            with pytest.raises(PlanError, match="leave codec out, or use FedAvgM"):
-                project.start(strategy, **ORDERED)
+        result = project.start(serverless(make(name), secure=True, codec="update:int8"))
+    assert num_starts(project) == [1] * 3
+    assert_near_flower(project, result, name, 0.01)
 
 
 @SLOW

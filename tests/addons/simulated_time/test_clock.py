@@ -470,14 +470,16 @@ def test_bytes_are_those_that_the_clients_publish() -> None:
 
 @pytest.mark.parametrize("codec", ["bf16", "choco:bf16"])
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_small_arrays")
 def test_a_codec_saves_bytes(codec: str) -> None:
     share = (4 / 4 + 1) / 5  # the last round is exact
     strategy = Gossip("ring", codec=codec, rounds_per_message=5)
-    result = run(strategy, Network(), 4, 5, shifting_app(), large(1024))
+    result = run(strategy, Network(), 4, 5, shifting_app(shift=1), large(1024))
     assert result.traffic.bytes_between_clients == pytest.approx((share * 40 + 3) * 8192, rel=0.02)
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_small_arrays")
 def test_auto_chooses_a_codec_on_slow_links() -> None:
     slow = Network(upload_bytes_per_s=10_000)
     runs = [(Gossip("ring", codec="auto"), slow), (Gossip("ring"), slow)]
