@@ -14,6 +14,7 @@ from flwr_gossip.server_free.arrays import parts
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
+@pytest.mark.usefixtures("no_small_arrays")
 def test_methods_get_the_same_time_and_make_as_many_rounds_as_fit(tmp_path, monkeypatch):
     from mnist1d import data
 

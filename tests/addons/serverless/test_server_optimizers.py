@@ -434,7 +434,7 @@ def test_with_updates_a_resumed_run_has_the_same_bits(project, arguments, tmp_pa
     [({}, [1, 1, 2, 1, 1]), (ORDERED, [1, 1, 1, 1, 1])],
     ids=["planned", "ordered"],
 )
-@pytest.mark.usefixtures("no_small_arrays")
+@pytest.mark.usefixtures("equal_lines")
 def test_with_updates_nodes_agree_after_a_lost_link(project, arguments, starts, monkeypatch):
     fetch_parts = Fetcher.fetch_parts
 
