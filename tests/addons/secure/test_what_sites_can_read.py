@@ -196,9 +196,16 @@ def test_a_site_reads_only_the_global_models_and_what_it_is_sent(seed, tmp_path)
 
 
 @pytest.mark.parametrize("fate", ["broken", "gone"])
-@pytest.mark.parametrize(("means", "step"), [("flower's", 0), ("one", 2), ("one", 3)])
-def test_a_global_model_is_not_summed_again_without_a_site(means, step, fate, tmp_path):
-    project = Project(means, rounds=3, evaluates=step == 3, has_evaluate_fn=step < 3)
+@pytest.mark.parametrize(
+    ("project", "step"),
+    [
+        (Project("flower's", rounds=3), 0),
+        (Project("flower's", rounds=3, has_evaluate_fn=True), 2),
+        (Project(rounds=3, evaluates=True), 3),
+    ],
+    ids=["planned", "evaluate_fn", "evaluation"],
+)
+def test_a_global_model_is_not_summed_again_without_a_site(project, step, fate, tmp_path):
     check(project, Crash(step, 3, fate), tmp_path)
 
 
