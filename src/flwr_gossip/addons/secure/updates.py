@@ -248,7 +248,8 @@ class StartModel:
         is_pruned = findings.counts.pruned and not from_zero
         if is_pruned or not (is_tight(bound_word) and is_tight(weight_word)):
             return None
-        old, limits = self._flat[name], np.finfo(self.model[name].dtype)
+        dtype: np.dtype[Any] = self.model[name].dtype
+        old, limits = self._flat[name], np.finfo(dtype)
         bound, weight = math.ldexp(*magnitude(bound_word)), math.ldexp(*magnitude(weight_word))
         with np.errstate(all="ignore"):
             max_error = _MAX_ERROR[update_bits] * step_norm(sketch, old, bound, size)
