@@ -22,8 +22,8 @@ from flwr.clientapp.typing import Mod
 
 from flwr_gossip import Mixer
 from flwr_gossip.addons.secure.client.group_mean import GroupMean
-from flwr_gossip.addons.secure.client.masked_exchange import OrderedMean
 from flwr_gossip.addons.secure.client.open_mean import OpenMean
+from flwr_gossip.addons.secure.client.ordered_mean import OrderedMean
 from flwr_gossip.addons.secure.client.unmasked_mean import UnmaskedMean
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.exchange.all_reduce import AllReduce

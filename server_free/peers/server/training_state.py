@@ -63,6 +63,9 @@ AFTER_PAUSE_S = 120.0
 
 _DROPPED_ON_RESUME = (Kind.FINAL, Kind.MASKED)
 
+_DIRECTED = (Kind.ORDERED, Kind.BESIDE, Kind.SEALED, Kind.TRAINED, Kind.START)
+"""The kinds that expire by round, even if kept: a node that only evaluates begins no segment."""
+
 _REPLACEABLE = (Kind.ACCOUNT, Kind.STATE, Kind.UPDATE, Kind.INITIAL_PART)
 """The kinds that a client overwrites by publishing under the same id again."""
 
@@ -563,7 +566,9 @@ class TrainingState:
             for id, entry in list(self._rounds.get(round, {}).items()):
                 if id.kind == Kind.ORDERED and round == start_round:
                     continue
-                if entry.keep or (round in early_rounds and round > last_unneeded.get(id.kind, 0)):
+                if entry.keep and id.kind not in _DIRECTED:
+                    continue
+                if round in early_rounds and round > last_unneeded.get(id.kind, 0):
                     continue
                 # A reader that has asked for a later round has gone on without this model.
                 readers = (r for r in entry.readers if self._requested.get(r, 0) <= round)

@@ -18,7 +18,7 @@ from support.secure_sites import tls_peers
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("running_clock", "patient_probes")]
 
-NODES, ROUNDS = 4, 6
+NODES, ROUNDS = 4, 12
 MODEL = [np.random.default_rng(seed).standard_normal(62_500, np.float32) for seed in range(4)]
 MODEL_BYTES = 10**6
 
@@ -46,7 +46,11 @@ def test_the_error_names_the_site_the_flag_and_the_size(secure, tmp_path):
 
 
 @pytest.mark.parametrize("kind", [FedAvg, FedAdam])
-@pytest.mark.parametrize("sampling", [{}, {"fraction_train": 0.75, "fraction_evaluate": 0.0}])
+@pytest.mark.parametrize(
+    "sampling",
+    [{}, {"fraction_train": 0.75, "fraction_evaluate": 0.0}, {"fraction_train": 0.5}],
+    ids=["all", "some", "some train and all evaluate"],
+)
 def test_the_size_that_the_error_names_is_enough(kind, sampling, tmp_path):
     app = shifting_app()
 
