@@ -201,6 +201,7 @@ class TrainingState:
     _requested: dict[int, int] = field(default_factory=dict)  # reader -> newest round requested
     # Node -> the round of the all-reduce part that it last published or requested here.
     _part_rounds: dict[int, int] = field(default_factory=dict)
+    _trained_round: int = 0  # the newest round in which a node has kept a model for a masked sum
     _only_reading: dict[int, int] = field(default_factory=dict)  # attachment -> node, no segment
     _retries_until: float = 0.0  # monotonic time before which no retry window closes
 
@@ -242,6 +243,7 @@ class TrainingState:
             node.paused.clear()
         self._requested.clear()
         self._part_rounds.clear()
+        self._trained_round = 0
         self._only_reading.clear()
         self.missing = MissingReports()
         self.passed_over.clear()
@@ -379,6 +381,8 @@ class TrainingState:
         """Record that a node has begun to publish ``id``, so that it needs no earlier parts."""
         if id.kind == Kind.PART:
             self._part_rounds[id.node] = id.round
+        elif id.kind in (Kind.TRAINED, Kind.START):
+            self._trained_round = max(self._trained_round, id.round)
 
     def peek(
         self, id: ModelId, reader: int, segment: str, oldest: int = 0, first: int = 0
@@ -584,7 +588,17 @@ class TrainingState:
                 else:
                     self._discard(id)
                     dropped.append(id)
+        if self._trained_round:
+            dropped += self.drop(lambda id: self._is_outdated(id, start_round))
         return dropped + (self.drop(self._is_read_sum) if low_memory else [])
+
+    def _is_outdated(self, id: ModelId, start_round: int) -> bool:
+        """Return whether neither an order nor a resume can name a model after the last training."""
+        if id.kind == Kind.TRAINED:  # no sum of an earlier round can follow
+            return id.round < self._trained_round
+        if id.kind not in _DIRECTED or (id.kind, id.round) == (Kind.ORDERED, start_round):
+            return False
+        return 0 < id.round < self.checkpoint < self._trained_round
 
     def _round_of_sealed_start(self) -> int:
         """Return the earlier round with the start of the checkpoint's sealed sum; 0 without one."""

@@ -71,10 +71,10 @@ def test_the_traffic_is_that_of_real_peers(hosts, case):
         assert simulated == pytest.approx(real, rel=0.02)
 
 
-@pytest.mark.parametrize(("kind", "steps"), [(PLANNED, 1 + 9), (ORDERED, 2 + 9)])
-def test_a_round_takes_nine_steps_after_a_roll_call_or_two_orders(kind, steps):
+@kinds
+def test_a_round_takes_nine_steps_after_an_order_and_a_roll_call_or_second_order(kind):
     one, two = (run(kind, on(latency_s=0.0625), rounds=n, size=40) for n in (1, 2))
-    assert two.simulated_seconds - one.simulated_seconds == 1 + steps * 0.125
+    assert two.simulated_seconds - one.simulated_seconds == 1 + (2 + 9) * 0.125
 
 
 @pytest.mark.slow

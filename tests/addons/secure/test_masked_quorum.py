@@ -12,9 +12,9 @@ from flwr_gossip.addons.secure.client.means import Lack, MaskedMeans
 from flwr_gossip.addons.secure.client.transport import Transport
 from flwr_gossip.addons.secure.messages import Pass, SumMessage
 from flwr_gossip.addons.secure.protocol import Member
+from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.strategies import serverless
-from support.apps import deployed, to_vector
-from support.secure_sites import fedavg
+from support.apps import deployed
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("running_clock", "patient_probes")]
 
@@ -30,10 +30,9 @@ def test_a_member_that_excludes_others_twice_is_not_left_alone_with_one(hosts):
             return hello
         return replace(hello, excluded=tuple(planned[len(planned) // 2 + 1 :]))
 
-    with patch.object(Member, "_own_hello", excluding):
-        result = deployed(serverless(FedAvg(), folder=""), hosts, None, 1)
-    np.testing.assert_array_equal(to_vector(result.arrays), fedavg([()]))
-    assert result.secure_sums[1].lost
+    lost = pytest.raises(NoNodesLeft, match=r"every masked sum was lost.* only 2 of 3 nodes")
+    with patch.object(Member, "_own_hello", excluding), lost:
+        deployed(serverless(FedAvg(), folder=""), hosts, None, 1)
 
 
 def test_a_roll_call_believes_nobody_about_the_node_itself():
