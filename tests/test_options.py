@@ -40,6 +40,8 @@ from own_rules_kit import Bent
 from support.apps import Calls, over_grpc, peers, play, quadratic_app, to_vector, wide_matrix
 from support.logs import warnings_in
 
+pytestmark = pytest.mark.usefixtures("no_small_arrays")
+
 NODES, ROUNDS = 4, 3
 NETWORK = Network(upload_bytes_per_s=100, latency_s=0.1, message_s=1.0)
 OPTIONS = [field.name for field in fields(Settings)]
