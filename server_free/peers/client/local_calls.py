@@ -44,6 +44,8 @@ RETRY_S = 0.1
 LOAD_S = 120.0
 MIN_BYTES_PER_S = 10e6
 """The deadline of a publication allows for at least this speed."""
+ARRAY_S = 1e-3
+"""It also allows so many seconds for each array, as a model may have 100,000 tiny ones."""
 MIN_FILE_BYTES = 1 << 19
 """Models of this size or more go through files; for smaller ones gRPC is as fast."""
 MAX_BATCH_BYTES = 2 << 20
@@ -141,6 +143,7 @@ class LocalPeerClient:
         reply: pb.PublishReply | None = None
         for batch in _batches(outgoing):
             timeout_s = self._timeout_s + sum(upload.nbytes for upload in batch) / MIN_BYTES_PER_S
+            timeout_s += ARRAY_S * sum(len(upload.model) for upload in batch)
             if batch[0].is_small:
                 reply = await self._answer(
                     self._publish_whole(_pack_batch(batch, begin)), timeout_s
