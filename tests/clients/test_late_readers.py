@@ -142,6 +142,7 @@ RUNS = {
 }
 
 
+@pytest.mark.usefixtures("no_small_arrays")
 @pytest.mark.parametrize("case", RUNS)
 def test_a_run_awaits_all_readers_and_keeps_the_last_round_of_each_segment(ledger, case):
     kind, options, beside = RUNS[case]

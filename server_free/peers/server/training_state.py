@@ -64,7 +64,7 @@ AFTER_PAUSE_S = 120.0
 _DROPPED_ON_RESUME = (Kind.FINAL, Kind.MASKED)
 
 _DIRECTED = (Kind.ORDERED, Kind.BESIDE, Kind.SEALED, Kind.TRAINED, Kind.START)
-"""The kinds that expire by round, even if kept: a node that only evaluates begins no segment."""
+"""These expire after two newer models of orders: a node that only evaluates begins no segment."""
 
 _REPLACEABLE = (Kind.ACCOUNT, Kind.STATE, Kind.UPDATE, Kind.INITIAL_PART)
 """The kinds that a client overwrites by publishing under the same id again."""
@@ -563,14 +563,16 @@ class TrainingState:
         # With a checkpoint, a reader may die and need the model again much later.
         extends_retries = self.checkpointed or now < self._retries_until
         start_round = self._round_of_sealed_start()
+        ordered = [t for t, ids in self._rounds.items() if any(i.kind == Kind.ORDERED for i in ids)]
         # Newest first: they are the likeliest to be asked for.
         for round in sorted({*old_rounds, *early_rounds}, reverse=True):
             if round in (0, self.checkpoint):
                 continue
+            has_expired = sum(newer > round for newer in ordered) >= KEPT_ROUNDS
             for id, entry in list(self._rounds.get(round, {}).items()):
                 if id.kind == Kind.ORDERED and round == start_round:
                     continue
-                if entry.keep and id.kind not in _DIRECTED:
+                if entry.keep and not (has_expired and id.kind in _DIRECTED):
                     continue
                 if round in early_rounds and round > last_unneeded.get(id.kind, 0):
                     continue

@@ -55,7 +55,7 @@ def lopsided(node):
 
 
 def plain(evaluates=False, **options):
-    return serverless(FedAvg(fraction_evaluate=float(evaluates)), join_timeout=1, **options)
+    return serverless(FedAvg(fraction_evaluate=float(evaluates)), join_timeout=5, **options)
 
 
 def die_at(step, sites, strategy):

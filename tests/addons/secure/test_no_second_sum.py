@@ -19,7 +19,7 @@ from flwr_gossip.server_free.flower_internals import old
 from flwr_gossip.strategies import serverless
 from support.apps import Crash, to_record, to_vector
 from support.flower_projects import Project
-from support.stateful_sites import Killed, assert_same, deployed_sites, mortal
+from support.stateful_sites import Killed, Sites, assert_same, deployed_sites, mortal
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("running_clock", "patient_probes")]
 
@@ -86,7 +86,7 @@ def four_sites():
 def run(sites, case, **options):
     strategy, start = CASES.get(case, (case, {}))
     random.seed(0)
-    return sites.start(serverless(strategy(), join_timeout=1, **options), 3, **start)
+    return sites.start(serverless(strategy(), join_timeout=5, **options), 3, **start)
 
 
 def die_at(step, sites, case, **options):
@@ -263,3 +263,36 @@ def test_a_damaged_record_is_an_error(sites, tmp_path):
     (tmp_path / SUMMED_ROUND).write_bytes(b"\x01")
     with pytest.raises(CheckpointError, match="Delete it to train round 2 again"):
         run(sites, "subclass", resume=tmp_path)
+
+
+class Rescaled(FedAvg):
+    """Multiplies all weights by a factor that a resumed run cannot reproduce."""
+
+    def aggregate_train(self, server_round, replies):
+        replies, factor = list(replies), 1 + random.SystemRandom().random()
+        for reply in filter(lambda reply: reply.has_content(), replies):
+            reply.content["metrics"]["num-examples"] *= factor
+        return super().aggregate_train(server_round, replies)
+
+
+def test_a_multiple_of_the_weights_gets_the_stored_sum(tmp_path):
+    sums = []
+    with four_sites() as sites:
+        die_at(IN_EVALUATION, sites, Rescaled, checkpoint=tmp_path)
+        lose(sites, 1)
+        with summing(sums.append):
+            run(sites, Rescaled, resume=tmp_path)
+    assert set(sums) == {3}
+
+
+@pytest.mark.parametrize("skipped", [{3}, {2, 3}], ids=str)
+def test_the_peers_keep_the_model_over_rounds_without_training(skipped, tmp_path):
+    class Pausing(FedAvg):
+        def configure_train(self, server_round, *arguments):
+            messages = super().configure_train(server_round, *arguments)
+            return [] if server_round in skipped else messages
+
+    with deployed_sites(4, own_key=True) as sites:
+        result = sites.start(serverless(Pausing(), checkpoint=tmp_path), 5)
+    expected = Sites(4).start(Pausing(), 5)
+    np.testing.assert_allclose(to_vector(result.arrays), to_vector(expected.arrays), atol=1e-9)

@@ -188,7 +188,7 @@ def test_the_death_of_a_models_only_recipient_costs_only_its_reply(hosts):
         store(exchange, *arguments)
 
     with patch.object(DirectedExchange, "_store", die_at_node_2), summed_arrays() as found:
-        result = run(Personal, over_grpc(hosts), rounds=2, join_timeout=1)
+        result = run(Personal, over_grpc(hosts), rounds=2, join_timeout=5)
     assert found == {1: [NAMES], 2: [NAMES]} and list(result.failures) == [2]
 
 

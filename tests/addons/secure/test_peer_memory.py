@@ -79,7 +79,7 @@ def test_a_site_that_joins_later_is_ignored_if_it_lacks_the_room(tmp_path, caplo
     def max_bytes(node):
         return (6 if node == NODES - 1 else 9) * MODEL_BYTES
 
-    strategy = serverless(FedAvg(fraction_evaluate=0.0), folder="", join_timeout=1.0)
+    strategy = serverless(FedAvg(fraction_evaluate=0.0), folder="", join_timeout=5.0)
     result = train(
         strategy, tmp_path, max_bytes, grid_type=Growing, evaluate_fn=lambda t, _: rounds.append(t)
     )

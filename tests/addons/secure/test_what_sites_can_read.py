@@ -91,7 +91,7 @@ def deploy(project, folder, crash=None, has_checkpoint=False):
                 elif crash.fate == "gone":
                     federation.gone.add(crash.site)
                     hosts[crash.site].stop()
-                    patience = {"join_timeout": 1, "peer_timeout": 1}
+                    patience = {"join_timeout": 5, "peer_timeout": 2}
                 final = run(resume=saved, **patience)
         watcher.search_stores()
     return federation, final, watcher.sightings

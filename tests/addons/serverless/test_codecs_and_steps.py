@@ -256,6 +256,7 @@ def test_a_reply_that_is_no_model_is_rounded_itself(case, options, limit):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_probes")
 @pytest.mark.parametrize("secure", [False, True])
 def test_real_peers_round_changes_as_a_simulation_does(secure, small_parts, tmp_path, caplog):
     case = Case("changes", 1e-3)

@@ -193,13 +193,16 @@ def test_nodes_that_wait_for_a_slow_one_count_as_a_round_ahead_only_after_a_quic
     assert_is_reference(result, STOP_IN + 1 + is_quick)
 
 
-def test_a_strategy_of_flower_stops_too(stopped: StoppedRun, start: Any) -> None:
-    strategy = serverless(FedAvg(), rounds_per_message=ROUNDS, folder=str(stopped.folder / "run"))
+@pytest.mark.parametrize(("secure", "last"), [(False, STOP_IN + 1), (None, STOP_IN)])
+def test_a_strategy_of_flower_stops_too(stopped: StoppedRun, start: Any, secure, last) -> None:
+    """Each masked round is an order of its own, so no node has begun the next one."""
+    folder = str(stopped.folder / "run")
+    strategy = serverless(FedAvg(), rounds_per_message=ROUNDS, folder=folder, secure=secure)
     app = quadratic_app(None, before_train=stopped.before_train)
     with InProcessGrid(app, 3, **over_grpc([start() for _ in range(3)])) as grid:
         result = strategy.start(grid, initial("float64"), ROUNDS)
     with InProcessGrid(quadratic_app(None), 3) as grid:
-        expected = FedAvg().start(grid, initial("float64"), STOP_IN + 1)
+        expected = FedAvg().start(grid, initial("float64"), last)
     np.testing.assert_allclose(to_vector(result.arrays), to_vector(expected.arrays), atol=1e-12)
 
 

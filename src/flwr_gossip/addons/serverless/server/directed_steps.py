@@ -349,7 +349,8 @@ class DirectedSteps:
         cohort_order = structs.replace(order, tasks=tasks, model=model)
         records = replace(cohort.records, early_cutoff=cutoff)
         answers = self._loop.carry_out(cohort_order, records)
-        store.add_answers(cohort.model, model, replace(_timely(answers), last=order.last))
+        timely = replace(_timely(answers), last=order.last)
+        store.add_answers(cohort.model, model, timely, is_training=True)
         if form := answers.new_form:
             store.leave_nodes()
             self._run.adopt(form)
