@@ -253,25 +253,28 @@ def test_a_slot_without_a_model_of_its_own_takes_no_state_of_that_round():
 # ----- the bases of updates
 
 
+RAMP = np.linspace(-30, 30, 192)  # a reply that is a multiple of its base would be sent exactly
+
+
 def with_updates(*starts):
-    """Let each node train from 20 + its start to 25; return the shelf and node 0's fetcher."""
+    """Let each node train from RAMP + its start to RAMP + 5; return the shelf and a fetcher."""
     shelf = Shelf(gossip("complete", len(starts)), codec="update:int8")
     for node, start in enumerate(starts):
         exchange = shelf.exchange(node)
-        exchange.bases.begin(model(20 + start))
-        exchange.publish(node, 1, HalfStep(model(25)))
+        exchange.bases.begin(model(0) | {"w": RAMP + start})
+        exchange.publish(node, 1, HalfStep(model(0) | {"w": RAMP + 5}))
     return shelf, shelf.exchange(0).fetcher
 
 
 @pytest.mark.parametrize("starts", [(1, 1, 2, 2), (2, 1, 2, 1)], ids=["own", "spare"])
-def test_a_lost_base_is_replaced_by_an_equal_one(starts, no_small_arrays):
+def test_a_lost_base_is_replaced_by_an_equal_one(starts):
     shelf, fetcher = with_updates(*starts)
     del shelf[ModelId(1, 1, 1, Kind.BASE)]
-    np.testing.assert_allclose(fetcher.fetch(ModelId(1, 1, 1)).model["w"], 25, atol=0.3)
+    np.testing.assert_allclose(fetcher.fetch(ModelId(1, 1, 1)).model["w"], RAMP + 5, atol=0.3)
     assert {id.node for id in shelf.awaited()} == {1}
 
 
-def test_an_update_is_never_added_to_another_base(no_small_arrays):
+def test_an_update_is_never_added_to_another_base():
     shelf, fetcher = with_updates(2, 1, 2, 2, 2)
     shelf.falsify(ModelId(1, 1, 1, Kind.BASE))
     assert fetcher.fetch(ModelId(1, 1, 1)).kind == "no-base"
