@@ -23,9 +23,8 @@ from flwr_gossip.server_free.runs.reader import read_run
 from flwr_gossip.server_free.schedules import AllActive, Teleport
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.topologies import from_spec
-from integration.app.gossip_cases.task import PROBE, initial, local_update, to_record, to_vector
+from integration.app.gossip_cases.task import PROBE, initial, local_update, to_vector
 from support.apps import over_grpc, peers
-from support.coded import reference as coded_reference
 from support.local_flower import RunOutput, SuperLink, run_app
 from support.reference import Train, dense, evaluated
 
@@ -184,12 +183,7 @@ def check_numbers(
 
     @cache
     def reference(size: int, rounds: int) -> Vector:
-        return coded_reference(
-            *(plan, x0[:size], train, rounds, missing),
-            codec=case.options.get("codec", "none"),
-            seed=case.options.get("seed", 0),
-            tensors=lambda vector: {n: a.numpy() for n, a in to_record(vector).items()},
-        )
+        return dense(plan, x0[:size], train, rounds, missing)
 
     for (node, t), z in outcome.given.items():
         slot = plan.slot(node, t)

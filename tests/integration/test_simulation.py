@@ -46,7 +46,7 @@ WHOLE = [
     teleportation(
         *("four", 4, "ring"),
         rounds_per_message=3,
-        codec="block-int8:lossy",
+        codec="block-int8:lossy",  # which leaves so small a model exact
         fraction_evaluate=0.0,
     ),
 ]

@@ -61,4 +61,4 @@ def test_sites_with_a_state_are_resumed_after_a_kill(has_lost_store, tmp_path, c
     # The loss only depends on the model from which the sites have trained.
     assert result.train_metrics_clientapp[2] == expected.train_metrics_clientapp[2]
     assert ("has lost what its client had saved" in caplog.text) == has_lost_store
-    assert (result.digest == expected.digest) != has_lost_store
+    assert result.digest == expected.digest  # the stored sum has the lost update
