@@ -26,7 +26,7 @@ from flwr_gossip.server_free.topologies import from_spec
 from integration.app.gossip_cases.task import PROBE, initial, local_update, to_vector
 from support.apps import over_grpc, peers
 from support.local_flower import RunOutput, SuperLink, run_app
-from support.reference import Train, dense, evaluated
+from support.reference import Train, dense, evaluated, with_algorithm
 
 APP = Path(__file__).parent / "app"
 ONE_ACTOR = {"init-args-num-cpus": 1}
@@ -183,7 +183,7 @@ def check_numbers(
 
     @cache
     def reference(size: int, rounds: int) -> Vector:
-        return dense(plan, x0[:size], train, rounds, missing)
+        return with_algorithm(plan, x0[:size], train, rounds, missing)
 
     for (node, t), z in outcome.given.items():
         slot = plan.slot(node, t)
