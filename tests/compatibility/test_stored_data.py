@@ -94,11 +94,8 @@ def check_result(result, right):
 
 @pytest.mark.parametrize(("version", "name"), CHECKPOINTS)
 @pytest.mark.slow
-def test_a_run_resumes_after_a_year_as_if_it_had_never_died(
-    version, name, tmp_path, monkeypatch, request
-):
-    if version != list(VERSIONS)[-1]:  # these releases have rounded small models too
-        request.getfixturevalue("no_small_arrays")
+@pytest.mark.usefixtures("no_small_arrays")  # the samples have rounded their tiny models
+def test_a_run_resumes_after_a_year_as_if_it_had_never_died(version, name, tmp_path, monkeypatch):
     if version in ROUNDING_ALL:  # nothing else may change a bit; the next test does without this
         monkeypatch.setitem(codec._CODECS, "fp16", (Direct, Float16()))
     right = unpack(version, tmp_path, name)["results"][name]

@@ -18,8 +18,10 @@ def test_an_interrupted_order_is_resumed_from_the_stores(name, tmp_path):
     found = about_result(
         train(name, folder / "peers", trained.append, resume=folder / "checkpoint")
     )
+    # Version 0.15 has rounded this small model in the remaining rounds too, which are now exact.
+    rtol = 1e-4 if name.startswith("int8") else 1e-9
     for key in ("model", "train", "server"):
-        np.testing.assert_allclose(found.pop(key), right.pop(key), rtol=1e-9, err_msg=key)
+        np.testing.assert_allclose(found.pop(key), right.pop(key), rtol=rtol, err_msg=key)
     assert found == right
     assert min(trained) >= (CUT if ".read." in name else CUT - 2)  # its order began there
 

@@ -35,6 +35,7 @@ from flwr.serverapp.strategy import FedAvg
 import flwr_gossip
 from flwr_gossip import Gossip, Teleportation, gossip_mod
 from flwr_gossip.server_free import simulation, topologies
+from flwr_gossip.server_free.arrays.roles import small_size
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
@@ -298,6 +299,7 @@ def about_run(folder):
     return json.loads(json.dumps(about), parse_constant=str)
 
 
+@patch.object(small_size, "__defaults__", (0, 0.0))  # so that the tiny samples have rounded arrays
 def write_samples():
     """Write the samples into the current folder."""
     import torch
