@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -552,7 +553,8 @@ def hosts() -> Iterator[list[PeerHost]]:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("small_parts", "patient_probes")
+@patch("flwr_gossip.addons.secure.updates._MIN_ROUNDED", 1)  # so that masked sums round too
+@pytest.mark.usefixtures("small_parts", "no_small_arrays", "patient_probes")
 @pytest.mark.parametrize("path", PATHS, ids=lambda path: path.name)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.option)
 def test_an_option_gives_the_numbers_of_the_reference(
