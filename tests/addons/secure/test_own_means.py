@@ -148,6 +148,24 @@ def test_the_scale_of_a_heavy_site_leaves_with_it(hosts, strategy, step):
         assert np.linalg.norm(error) < 0.2 * np.linalg.norm(step)
 
 
+@pytest.mark.parametrize(
+    ("strategy", "options"), [(FedAvg, {}), (Directed, {}), (FedAvg, {"secure": True})]
+)
+@pytest.mark.parametrize("step", [Step.HELLO, Step.PARTS])
+def test_the_scale_of_a_large_update_leaves_with_its_site(hosts, strategy, options, step):
+    def with_outlier(model, node, round, usual=trained):
+        factor = 30 if node == 3 else 1
+        return {n: model[n] + factor * (a - model[n]) for n, a in usual(model, node, round).items()}
+
+    death = Death(3, 1, Purpose.UPDATE, step, has_sent=False)
+    with patch.dict(globals(), trained=with_outlier), dying([death], hosts) as pending:
+        result = run(strategy, over_grpc(hosts), 1, [10] * 4, codec="update:int4", **options)
+    assert not pending
+    expected = mean_of(START, 1, [1, 1, 1])
+    for name, array in from_record(result.arrays).items():
+        np.testing.assert_allclose(array, expected[name], rtol=1e-6, atol=1e-8)
+
+
 @pytest.mark.parametrize("strategy", [FedAvg, Directed])
 def test_two_of_three_sites_go_on_after_a_death_in_the_survey(hosts, strategy):
     with dying([Death(2, 1, Purpose.SURVEY, Step.ACK, has_sent=False)], hosts) as pending:

@@ -219,6 +219,24 @@ def test_unequal_weights_do_not_tell_the_members_changes_apart(dtype, update_bit
 
 
 @pytest.mark.parametrize("dtype", ["float16", "float32"])
+@pytest.mark.parametrize("is_in_start", [False, True])
+def test_an_infinity_does_not_expose_the_other_numbers_of_its_array(dtype, is_in_start):
+    weights, eps = [613, 1457, 2999, 4241], float(np.finfo(dtype).eps)
+    start = np.full(SIZE, 1.5, dtype)
+    arrays = (start + np.random.default_rng(0).integers(-2, 3, (4, SIZE)) * eps).astype(dtype)
+    arrays[:, 0] = -np.inf
+    start[0] = -np.inf if is_in_start else 1.5
+    base = StartModel({"w": start})
+    members = [({"w": array}, weight) for array, weight in zip(arrays, weights, strict=True)]
+    surveys = [base.survey(*member, 0, Roles()) for member in members]
+    scale = base.scale(list(map(sum, zip(*surveys, strict=True))), 4, 0, Roles())
+    total = sum(base.body(*member, scale, (0, 1, n))[0] for n, member in enumerate(members))
+    assert len(np.unique(total[1:SIZE])) < 100  # there are 625 combinations of changes
+    mean = base.mean((total,), sum(weights), scale)["w"]
+    np.testing.assert_allclose(mean, np.average(arrays, 0, weights), rtol=0, atol=eps)
+
+
+@pytest.mark.parametrize("dtype", ["float16", "float32"])
 def test_numbers_that_all_members_clamp_or_keep_are_exact(dtype):
     start = np.random.default_rng(0).uniform(0.5, 3, SIZE).astype(dtype)
     clamped = np.clip(start, -1, 1)

@@ -165,13 +165,14 @@ class Limbs:
         if self.has_infinities:
             out[-new.size :] = np.isposinf(new) + _NEGATIVE * np.isneginf(new)
         for span, subsets in self.blocks:
-            numbers = new[span]
+            numbers, start = new[span], old[span]
             origin = None if self.origin is None else self.origin[span]
             if self.has_infinities:
                 is_infinite = np.isinf(numbers)
                 numbers = np.where(is_infinite, 0 if origin is None else origin, numbers)
+                start = finite(start)
             if self.grid:
-                limbs = self._on_grid(self.grid, numbers, old[span], origin, weight, subsets)
+                limbs = self._on_grid(self.grid, numbers, start, origin, weight, subsets)
             else:
                 limbs = self._exact(numbers, origin, weight, subsets)
             for subset, limb in zip(subsets, limbs, strict=True):

@@ -218,10 +218,15 @@ class Bodies:
 
     @staticmethod
     def after_survey(
-        base: StartModel, survey: Sequence[int], size: int, options: ExchangeOptions, round: int
+        base: StartModel,
+        survey: Sequence[int],
+        size: int,
+        options: ExchangeOptions,
+        round: int,
+        is_exact: bool = False,
     ) -> Bodies:
         """Return the encoder for up to ``size`` members; ``survey`` is the sum of their bounds."""
-        scale = base.scale(survey, size, update_bits_of(options), options.roles)
+        scale = base.scale(survey, size, 0 if is_exact else update_bits_of(options), options.roles)
         return Bodies(base, scale, options.seed, round)
 
     def body(self, node: int, trained: Model, weight: float) -> Body:

@@ -52,6 +52,8 @@ class Header(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     """False if the members began with different models, so that their terms start from zeros."""
     grown: dict[str, Annotated[int, msgspec.Meta(ge=0, le=1 << 24)]] = {}
     """The new lengths of the vectors that have grown in the training, which start from zeros."""
+    is_exact: bool = False
+    """True if the members have ignored the run's codec, as after a dropout."""
 
 
 class _Packed(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -88,7 +90,8 @@ class SealedSum(NamedTuple):
             grown = {name: np.zeros(n, start[name].dtype) for name, n in header.grown.items()}
             start = {**start, **grown}
             base = StartModel(start) if header.is_common else StartModel.unknown(start)
-            scale = base.scale(head_from(header.survey), header.size, update_bits, roles)
+            bits = 0 if header.is_exact else update_bits
+            scale = base.scale(head_from(header.survey), header.size, bits, roles)
             return base.mean(total, header.weight, scale)
         except _UNREADABLE as error:
             raise WireError(f"it cannot be read: {one_line(error):.200}") from error

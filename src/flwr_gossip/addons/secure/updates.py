@@ -286,6 +286,7 @@ class StartModel:
         has_infinities = peak == math.inf or findings.counts.infinite > 0
         if has_infinities:
             old = finite(old)
+            peak = _peak(old)
         weight, weight_exponent = magnitude(weight_word)
         if dtype.kind in "fc":
             limits = np.finfo(dtype)
@@ -302,7 +303,7 @@ class StartModel:
         is_measured = is_short and is_tight(bound_word) and is_tight(weight_word)
         unit *= _HEADROOM
         grid = None
-        if is_measured and not has_infinities:
+        if is_measured:
             bound, total_weight = math.ldexp(unit, exponent), math.ldexp(weight, weight_exponent)
             grid = Grid(limits, total_weight / WORD_EXCESS / size)
             error = grid.error(bound, total_weight, peak)

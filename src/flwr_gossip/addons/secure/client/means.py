@@ -216,9 +216,14 @@ class _Addend:
         update_bits, roles = update_bits_of(self.options), self.options.roles
         return self._base.survey(self.term.model, self._weight(group), update_bits, roles)
 
-    def bodies(self, surveyed: Opened) -> Bodies:
+    def bodies(self, surveyed: Opened, is_exact: bool) -> Bodies:
         self._survey, size = surveyed.total.head, len(self._surveyed)
-        return Bodies.after_survey(self._base, self._survey, size, self.options, self.round)
+        return Bodies.after_survey(
+            self._base, self._survey, size, self.options, self.round, is_exact
+        )
+
+    def lacks_terms(self, group: Group) -> bool:
+        return len(self._adders(group)) < len(self._surveyed)
 
     def vector(self, group: Group, bodies: Bodies) -> Vector:
         block = self._block(self.node)
@@ -250,6 +255,7 @@ class _Addend:
             own_masks=dict(end.own_masks),
             public_keys=dict(end.public_keys),
             is_common=self._base.is_common,
+            is_exact=self.lacks_terms(end.group),
         )
         return SealedSum(header, end.total.body)
 
