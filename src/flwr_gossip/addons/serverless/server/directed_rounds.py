@@ -196,9 +196,15 @@ class DirectedRounds(Rounds):
         order_mean = partial(self._order_mean, round, run.state.names, self._means)
         non_finite = {slot: reply.non_finite for slot, reply in replied.items()}
         unchecked = unchecked_in(run.spec, trained, non_finite)
-        models = self._trained = TrainedModels(round, forms, order_mean, self._refusals, unchecked)
-        if is_masked(run):
-            models.order_arrays, models.expected = order_mean, expected
+        models = self._trained = TrainedModels(
+            round,
+            forms,
+            order_mean,
+            self._refusals,
+            unchecked,
+            order_arrays=order_mean if is_masked(run) else None,
+            expected=expected,
+        )
         return [
             Reply.of(trained[slots[index]], models, slots[index])
             if slots.get(index) in trained

@@ -58,6 +58,7 @@ from flwr_gossip.strategies.values.outcome import (
 from .access import ModelRef
 from .model_orders import is_masked
 from .model_store import ModelStore
+from .sum_log import SumLog
 from .uploads import shared_form
 
 _USUAL_EXPONENT = 32
@@ -102,7 +103,7 @@ class DirectedSteps:
     def __init__(self, loop: SegmentLoop, name: str, reuses: bool) -> None:
         self._loop = loop
         self._run = loop.run
-        self.store = ModelStore(loop.run, name)
+        self.store = ModelStore(loop.run, name, SumLog(loop.run))
         self._late = LateSites(loop.run, reuses)
         self._attendance: Attendance | None = None  # of the latest round, if it could close early
         self._start: ModelAtNodes | None = None  # the model that the nodes trained in that round
@@ -231,7 +232,7 @@ class DirectedSteps:
         order = EvaluationOrder(round=run.state.last, tasks=tasks, model=model)
         records = replace(cohort.records, late=store.last.late, early_cutoff=cutoff)
         evaluated = evaluate_at_nodes(run, order, records)
-        store.add_answers(cohort.model, model, run.answers, is_evaluation=True)
+        store.add_answers(cohort.model, model, run.answers, purpose="evaluate")
         silent = _silent(cohort, run.answers)
         if cutoff:
             self._note_working(run.answers)
@@ -315,7 +316,7 @@ class DirectedSteps:
             model=model,
         )
         evaluate_at_nodes(run, order, UserRecords(ConfigRecord()))
-        self.store.add_answers(ref, model, run.answers, is_evaluation=True)
+        self.store.add_answers(ref, model, run.answers, purpose="evaluate")
         return savers - {n for n, r in run.answers.reports.items() if not r.report.failure}
 
     def _check_late(self) -> None:
@@ -350,7 +351,7 @@ class DirectedSteps:
         records = replace(cohort.records, early_cutoff=cutoff)
         answers = self._loop.carry_out(cohort_order, records)
         timely = replace(_timely(answers), last=order.last)
-        store.add_answers(cohort.model, model, timely, is_training=True)
+        store.add_answers(cohort.model, model, timely, purpose="train")
         if form := answers.new_form:
             store.leave_nodes()
             self._run.adopt(form)

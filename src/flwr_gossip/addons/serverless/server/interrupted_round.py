@@ -18,14 +18,12 @@ from flwr_gossip.server_free.flower_internals.packed_records import (
     split_records,
     with_header,
 )
-from flwr_gossip.server_free.sections.model_orders import ModelAtNodes
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.values.outcome import NodeChange
 from flwr_gossip.strategies.values.summed_round import Replay, SummedRound
 
 from .directed_steps import Cohort, DirectedSteps, Silent, TrainedReply
 from .model_orders import is_masked
-from .model_store import StoredSum
 
 Trained = tuple[dict[int, TrainedReply], Silent]
 
@@ -36,8 +34,6 @@ class RecordedTraining:
     def __init__(self, run: TrainingRun, steps: DirectedSteps) -> None:
         self._run = run
         self._steps = steps
-        self._record: SummedRound | None = None  # of the latest round
-        steps.store.before_sum = self._write_ahead
 
     def train(
         self, round: int, addressed: Sequence[int], nodes: Sequence[int], cohorts: Sequence[Cohort]
@@ -49,7 +45,7 @@ class RecordedTraining:
         node_ids = {node: run.roster.members[node].node_id for node in sorted(run.roster.live)}
         replies, silent = self._steps.train(round, nodes, cohorts)
         if cohorts and is_masked(run) and run.checkpointer.is_saving:
-            self._record = SummedRound(
+            record = SummedRound(
                 round=round,
                 node_ids=node_ids,
                 addressed=[node for node in addressed if node >= 0],
@@ -62,16 +58,12 @@ class RecordedTraining:
                 overdue=silent.overdue,
                 starts=self._steps.store.starts,
             )
+            self._steps.store.sum_log.begin(record)
         return replies, silent
-
-    def _write_ahead(self, mean: ModelAtNodes) -> None:
-        if self._record:
-            self._record = replace(self._record, sums=(*self._record.sums, mean))
-            self._run.checkpointer.write_ahead(self._record)
 
     def _replay(self, replay: Replay, cohorts: Sequence[Cohort]) -> Trained:
         run, store, record = self._run, self._steps.store, replay.record
-        self._record = record
+        store.sum_log.resume(replay)
         for change in replay.outcome:
             if isinstance(change, NodeChange):  # the strategy gets these errors from the roster
                 for node, reason in change.failures:
@@ -86,7 +78,6 @@ class RecordedTraining:
         sent = {slot: cohort.model for cohort in cohorts for slot in cohort.slots.values()}
         starts = {slot: store.add_earlier(sent.get(slot), at) for slot, at in record.starts.items()}
         self._steps.replay(record.round, record.nodes, replies.keys(), silent, starts)
-        store.stored_sums = [StoredSum(mean, absent) for mean, absent in replay.stored]
         return replies, silent
 
 
