@@ -99,19 +99,20 @@ def stream_of(key: bytes) -> CipherContext:
 def masked(vector: Vector, added: Iterable[bytes], subtracted: Iterable[bytes]) -> Vector:
     """Return a vector plus or minus the masks of these keys; its body is changed in place."""
     head = vector.head
+    streams = [(1, np.add, stream_of(key)) for key in added]
+    streams += [(-1, np.subtract, stream_of(key)) for key in subtracted]
+    for sign, _, stream in streams:
+        words = head_from(stream.update(bytes(WORD_BYTES * len(head))))
+        head = tuple((a + sign * b) % MODULUS for a, b in zip(head, words, strict=True))
     buffer = bytearray(len(_ZEROS) + 16)  # update_into wants room for one more block
-    for sign, operation, keys in ((1, np.add, added), (-1, np.subtract, subtracted)):
-        for key in keys:
-            stream = stream_of(key)
-            words = head_from(stream.update(bytes(WORD_BYTES * len(head))))
-            head = tuple((a + sign * b) % MODULUS for a, b in zip(head, words, strict=True))
-            for array in vector.body:
-                length = len(_ZEROS) // array.itemsize
-                for start in range(0, array.size, length):
-                    block = array[start : start + length]
-                    stream.update_into(_ZEROS[: block.nbytes], buffer)
-                    mask = np.frombuffer(buffer, array.dtype.newbyteorder("<"), block.size)
-                    operation(block, mask, out=block)
+    for array in vector.body:
+        length = len(_ZEROS) // array.itemsize
+        for start in range(0, array.size, length):
+            block = array[start : start + length]
+            mask = np.frombuffer(buffer, array.dtype.newbyteorder("<"), block.size)
+            for _, operation, stream in streams:  # while the block is in the processor's cache
+                stream.update_into(_ZEROS[: block.nbytes], buffer)
+                operation(block, mask, out=block)
     return Vector(head, vector.body)
 
 
