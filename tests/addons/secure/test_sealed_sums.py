@@ -105,7 +105,7 @@ def test_the_server_reads_a_mean_in_parts(hosts, codec, has_leases):
         assert 0 < result.traffic.bytes_through_server - through < 4 * SIZE
 
 
-def test_a_site_reads_only_its_start_back_from_its_own_peer(hosts):
+def test_a_site_reads_no_start_back_from_its_own_peer(hosts):
     own, fetch = set(), NodePeers.fetch
 
     def note(peers, wanted, *others):
@@ -114,9 +114,9 @@ def test_a_site_reads_only_its_start_back_from_its_own_peer(hosts):
         return fetch(peers, wanted, *others)
 
     with patch.object(NodePeers, "fetch", note):
-        run(over_grpc(hosts), rounds=2)
+        run(over_grpc(hosts))
     # In round 1, the ServerApp has asked for the sum in an order of its own.
-    assert own == {(1, Kind.SEALED), (1, Kind.ORDERED)}
+    assert own == {(1, Kind.SEALED)}
 
 
 def test_the_parts_give_all_kinds_of_arrays_also_after_the_server_has_changed_the_model(hosts):

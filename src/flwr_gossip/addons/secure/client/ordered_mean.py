@@ -29,7 +29,8 @@ from flwr_gossip.server_free.arrays.checksums import quick_digest
 from flwr_gossip.server_free.arrays.models import Model, raw_metadata_of, with_metadata
 from flwr_gossip.server_free.errors import GossipError, PeerError
 from flwr_gossip.server_free.messages import OTHER_MODELS, MissingModel, Replacement
-from flwr_gossip.server_free.peers.types import FAILED, Kind, Missing, ModelId
+from flwr_gossip.server_free.peers.client.resource_cache import current_resource_cache
+from flwr_gossip.server_free.peers.types import FAILED, INITIAL, Kind, Missing, ModelId
 from flwr_gossip.server_free.plans import VACANT, Source
 from flwr_gossip.server_free.sections.model_orders import ModelOrder
 from flwr_gossip.server_free.sections.secure_sums import LEFT_OUT, SUM_SKIPPED
@@ -44,6 +45,17 @@ _START_AT = "start-at"
 
 
 @dataclass(slots=True)
+class _CachedStart:
+    """Keeps a start between two orders, since reading it costs as much CPU time as a transfer."""
+
+    key: tuple[object, ...]
+    model: Model
+
+    def close(self) -> None:
+        self.model = {}
+
+
+@dataclass(slots=True)
 class OrderedMean(Averaging):
     """An :class:`.Averaging` whose only mean is that of the ``order``, among its averagers."""
 
@@ -51,18 +63,23 @@ class OrderedMean(Averaging):
     means: MaskedMeans
     publisher: Publisher
     send_part: Callable[[bytes], None]
-    start_at: ModelId | None = None
-    """The id of the order's model at this node's peer, if that has it."""
+    _start_at: ModelId | None = None
     _pack: Callable[[], bytes] = bytes
+
+    def begin_training(self, stored_at: ModelId | None, start: Model) -> None:
+        """Note the start of a training, and its id at this node's peer if that has it."""
+        self._start_at = stored_at or (INITIAL if self.order.is_initial else None)
+        self._cache_start(stored_at, start)
 
     def keep_start(
         self, slot: int, round: int, start: Model, trained: Model, metadata: ModelMetadata
     ) -> None:
         """Store the model with which a training began, unless the peer has it."""
-        if self.start_at is None:
-            self.start_at = self._id(round, slot, Kind.START)
+        if self._start_at is None:
+            self._start_at = self._id(round, slot, Kind.START)
             model = {spec.name: start[spec.name] for spec in self.publisher.parts.signature}
-            self.publisher.peer_client.publish(self.start_at, model, (), keep=True)
+            self.publisher.peer_client.publish(self._start_at, model, (), keep=True)
+            self._cache_start(self._start_at, model)
 
     def publish(
         self, slot: int, round: int, h: Model, private: Model, metadata: ModelMetadata
@@ -138,6 +155,7 @@ class OrderedMean(Averaging):
         id = self._id(self.order.model.round, self.order.model.number, Kind.SEALED)
         message = self._annotated(sealed.to_model(), ModelMetadata(missing_slots=absent))
         self.means.peer_client.publish(id, message, (), keep=True)
+        self._cache_start(self._start_at, start)
         self._pack = partial(self._packed, sealed, start, is_in_parts=True)
 
     def _missing(self, slot: int, added: set[int], mean: Mean | Skipped) -> list[MissingModel]:
@@ -155,13 +173,27 @@ class OrderedMean(Averaging):
         return missing_models(not_arrived, node, slot, Replacement(OTHER_MODELS))
 
     def _annotated(self, message: Model, metadata: ModelMetadata) -> Model:
-        start_at = {_START_AT: msgspec.json.encode(self.start_at).decode()}
+        start_at = {_START_AT: msgspec.json.encode(self._start_at).decode()}
         return with_metadata(metadata.attached_to(message, ()), **start_at)
 
     def _start_of(self, message: Model) -> Model:
-        self.start_at = msgspec.json.decode(raw_metadata_of(message)[_START_AT], type=ModelId)
-        start = self._read(self.start_at)
+        """Return the start that a message names, and remove it from the cache."""
+        self._start_at = msgspec.json.decode(raw_metadata_of(message)[_START_AT], type=ModelId)
+        cache = current_resource_cache.get()
+        cached = cache.take(_CachedStart) if cache else None
+        if cached and cached.key == self._cache_key(self._start_at):
+            start = cached.model
+        else:
+            start = self._read(self._start_at)
         return {spec.name: start[spec.name] for spec in self.publisher.parts.signature}
+
+    def _cache_start(self, id: ModelId | None, start: Model) -> None:
+        if cache := current_resource_cache.get():
+            cache.put(_CachedStart(self._cache_key(id), dict(start) if id else {}))
+
+    def _cache_key(self, id: ModelId | None) -> tuple[object, ...]:
+        context = self.means.peer_client.context
+        return context.training, context.key, context.run_no, id  # a resume may reuse the ids
 
     def _read(self, id: ModelId) -> Model:
         (answer,) = self.publisher.peer_client.fetch([id], without_waiting(self.means.timeouts))

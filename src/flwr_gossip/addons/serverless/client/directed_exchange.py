@@ -22,7 +22,7 @@ from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.client.connect import PeerClient
-from flwr_gossip.server_free.peers.types import INITIAL, FetchTimeouts, Kind, Missing, ModelId
+from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.sections.model_orders import INITIAL_NUMBER, MOST_HOLDERS
 from flwr_gossip.server_free.support.logs import RateLimitedLog, node_list, sanitize
@@ -66,8 +66,8 @@ class DirectedExchange:
         number = order.upload or model.number
         if is_replica and self._stored_at != self._id(last, number):
             self._store(mixed, number, last)
-        if self.masked:
-            self.masked.start_at = self._stored_at or (INITIAL if order.is_initial else None)
+        if self.masked and trains:
+            self.masked.begin_training(self._stored_at, mixed.model)
         return mixed
 
     def _unsealed(self) -> Mixed | None:
