@@ -77,9 +77,8 @@ class OrderedMean(Averaging):
         """Store the model with which a training began, unless the peer has it."""
         if self._start_at is None:
             self._start_at = self._id(round, slot, Kind.START)
-            model = {spec.name: start[spec.name] for spec in self.publisher.parts.signature}
-            self.publisher.peer_client.publish(self._start_at, model, (), keep=True)
-            self._cache_start(self._start_at, model)
+            self.publisher.peer_client.publish(self._start_at, self._shared(start), (), keep=True)
+            self._cache_start(self._start_at, start)
 
     def publish(
         self, slot: int, round: int, h: Model, private: Model, metadata: ModelMetadata
@@ -182,14 +181,16 @@ class OrderedMean(Averaging):
         cache = current_resource_cache.get()
         cached = cache.take(_CachedStart) if cache else None
         if cached and cached.key == self._cache_key(self._start_at):
-            start = cached.model
-        else:
-            start = self._read(self._start_at)
+            return cached.model
+        return self._shared(self._read(self._start_at))
+
+    def _shared(self, start: Model) -> Model:
+        """Return a start without the arrays beside it, such as a server optimizer's state."""
         return {spec.name: start[spec.name] for spec in self.publisher.parts.signature}
 
     def _cache_start(self, id: ModelId | None, start: Model) -> None:
         if cache := current_resource_cache.get():
-            cache.put(_CachedStart(self._cache_key(id), dict(start) if id else {}))
+            cache.put(_CachedStart(self._cache_key(id), self._shared(start) if id else {}))
 
     def _cache_key(self, id: ModelId | None) -> tuple[object, ...]:
         context = self.means.peer_client.context
