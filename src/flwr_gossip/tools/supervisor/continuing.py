@@ -107,11 +107,17 @@ def keep_stopped(record: SubmissionFile, command: str, echo: Callable[[str], Non
             echo(DROPPED.format(other.began))
 
 
-def continue_command(words: Sequence[object], configs: Mapping[str, Sequence[str] | None]) -> str:
-    """Return the command that continues a run, without secrets; ``configs`` has flag -> values."""
+def continue_command(
+    words: Sequence[object], configs: Mapping[str, Sequence[str] | None], cwd: Path | None = None
+) -> str:
+    """Return the command that continues a run, without secrets; ``configs`` has flag -> values.
+
+    It first changes to ``cwd``, if the app reads and writes its files there.
+    """
     given = [(flag, text) for flag, texts in configs.items() for text in texts or ()]
     options = [word for flag, text in given for word in (flag, _shown(text))]
-    return shell_line(["flwr-gossip", "run", *words, *options, "--continue"])
+    command = shell_line(["flwr-gossip", "run", *words, *options, "--continue"])
+    return f"{shell_line(['cd', cwd])} && {command}" if cwd else command
 
 
 def continue_advice(command: str) -> str:
