@@ -99,8 +99,11 @@ def stream_of(key: bytes) -> CipherContext:
 def masked(vector: Vector, added: Iterable[bytes], subtracted: Iterable[bytes]) -> Vector:
     """Return a vector plus or minus the masks of these keys; its body is changed in place."""
     head = vector.head
-    streams = [(1, np.add, stream_of(key)) for key in added]
-    streams += [(-1, np.subtract, stream_of(key)) for key in subtracted]
+    streams = [
+        (sign, operation, stream_of(key))
+        for sign, operation, keys in ((1, np.add, added), (-1, np.subtract, subtracted))
+        for key in keys
+    ]
     for sign, _, stream in streams:
         words = head_from(stream.update(bytes(WORD_BYTES * len(head))))
         head = tuple((a + sign * b) % MODULUS for a, b in zip(head, words, strict=True))
