@@ -100,7 +100,8 @@ def test_a_stopped_local_run_continues_to_the_digest_of_an_unbroken_one():
         write(folder / "app", {"pyproject.toml": STOPPING_PROJECT, "trial.py": STOPPING_APP})
         code, log = user.call("run", "app", "--local", "2")
         stopped = digest(code, log)
-        command = log.splitlines()[-1].partition(": flwr-gossip ")[2]
+        advice, _, command = log.splitlines()[-1].partition(" && flwr-gossip ")
+        assert advice.endswith(f": cd {folder.resolve()}")
         continued = digest(*user.call(*shlex.split(command)))
         rounds = "".join(path.read_text() for path in sorted(folder.glob("log*.csv"))).split()
         assert rounds == [str(round) for round in range(9)]
