@@ -26,6 +26,8 @@ more bits if its largest changes would leave a typical block coarser than int4 d
 comes from the seed, as it hides nothing. Replies that are far smaller than their difference to the
 start, such as gradients, are rounded directly.
 
+The measured step holds only with all members, so a sum that loses one is not rounded.
+
 The coding of an array does not depend on the other arrays, so any part of a model can be summed.
 """
 

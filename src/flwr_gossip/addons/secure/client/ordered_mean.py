@@ -46,7 +46,7 @@ _START_AT = "start-at"
 
 @dataclass(slots=True)
 class _CachedStart:
-    """Keeps a start between two orders, since reading it costs as much CPU time as a transfer."""
+    """Keeps a start between orders: reading it from the peer costs as much CPU as a transfer."""
 
     key: tuple[object, ...]
     model: Model
@@ -63,7 +63,7 @@ class OrderedMean(Averaging):
     means: MaskedMeans
     publisher: Publisher
     send_part: Callable[[bytes], None]
-    _start_at: ModelId | None = None
+    _start_at: ModelId | None = None  # the start's id at this node's peer, if that has it
     _pack: Callable[[], bytes] = bytes
 
     def begin_training(self, stored_at: ModelId | None, start: Model) -> None:
