@@ -137,7 +137,7 @@ class ModelOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     change_from: int = -1
     """The node that may send the mean as a delta from the round's start, which the server has.
 
-    Of a sealed sum, it sends the header, and all members of its last sum send their parts.
+    Of a sealed sum, it sends the header, and all members send their parts.
     """
     start_digest: str = ""
     """For a sealed sum: the digest of that start. If the node has another one, it sends that."""

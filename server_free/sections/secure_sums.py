@@ -90,8 +90,6 @@ class Masks(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The precision of a node's update, if it is compressed."""
     is_simulated: bool = False
     """True if the nodes share one peer, and so add up the same integers without masks."""
-    in_one_sum: bool = False
-    """True if many nodes must not add up in groups, whose means they would see."""
 
 
 class Unsummed(msgspec.Struct, frozen=True):

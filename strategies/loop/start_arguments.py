@@ -154,7 +154,6 @@ class RunKind:
     """True if a project's strategy gets each node that it asks for, as in Flower."""
     min_nodes: int = 0
     has_optimizer: bool = False
-    has_own_means: bool = False
     masks_by_default: bool = False
     """True for ``serverless``, which masks the updates unless it gets ``secure=False``."""
     growth: Growth | None = None

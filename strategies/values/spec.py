@@ -116,8 +116,6 @@ class RunSpec:
     """The number of nodes without which a project's strategy would not begin a round."""
     has_optimizer: bool = False
     """True if a project's strategy has one of Flower's server optimizers, wherever it steps."""
-    has_own_means: bool = False
-    """True if a project's code may take means that it sends to nobody, or changes first."""
     first_masked: int = 0
     """The first round of the training whose updates are masked by default; 0 if they are not."""
     noise: SharedNoise | None = None
@@ -212,7 +210,6 @@ class RunSpec:
             first=self.first_masked,
             update_bits=update_bits,
             is_simulated=is_simulated,
-            in_one_sum=self.has_own_means,
         )
 
     def reshaped(self, reshaped: Reshaped) -> RunSpec:

@@ -7,7 +7,6 @@ import pytest
 from flwr.app import RecordDict
 from flwr.serverapp.strategy import FedAvg, FedAvgM
 
-from flwr_gossip.addons.secure import groups
 from flwr_gossip.addons.secure.client.transport import Purpose
 from flwr_gossip.addons.secure.protocol import Step
 from flwr_gossip.server_free.errors import CheckpointError
@@ -15,7 +14,7 @@ from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.types import OWN_KINDS
 from flwr_gossip.strategies import serverless
 from support.apps import Calls, deployed, initial, local_update, play, quadratic_app, to_vector
-from support.secure_sites import fedavg, tls_peers
+from support.secure_sites import fedavg
 from support.secure_stage import Death, dying
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("running_clock", "patient_probes")]
@@ -76,17 +75,6 @@ def test_a_failed_training_is_left_out(hosts, kind):
 
 
 @both_kinds
-@pytest.mark.parametrize("failed", [(), ((1, 2),)])
-def test_many_sites_add_their_updates_in_groups(kind, failed, monkeypatch, tmp_path):
-    monkeypatch.setattr(groups, "MOST_MEMBERS", 6)
-    app = {"before_train": failing(*failed)}
-    with tls_peers(8, tmp_path) as hosts:
-        result = deployed(masked(kind), hosts, None, 2, **app)
-    assert_model(result, [range(8), [node for node in range(8) if (node, 2) not in failed]])
-    assert_same_bits(result, simulated(masked(kind), 8, 2, **app))
-
-
-@both_kinds
 @pytest.mark.parametrize("step", [Step.HELLO, Step.PARTS, Step.SUMS, Step.ACK, Step.RELEASE])
 def test_the_others_finish_the_round_if_a_site_dies_in_a_sum(hosts, kind, step):
     with dying([Death(1, 2, Purpose.UPDATE, step, has_sent=False)], hosts) as pending:
@@ -103,15 +91,6 @@ def test_a_run_without_masks_is_resumed_with_them_but_not_the_reverse(hosts, kin
     with pytest.raises(CheckpointError, match="has masked its updates"):
         deployed(masked(kind, secure=False, resume=tmp_path), hosts, None, 3)
     assert_model(deployed(masked(kind, resume=tmp_path), hosts, None, 3), [ALL] * 3)
-
-
-@both_kinds
-def test_a_death_in_a_group_costs_only_that_update(kind, monkeypatch, tmp_path):
-    monkeypatch.setattr(groups, "MOST_MEMBERS", 6)
-    death = Death(1, 1, Purpose.UPDATE, Step.PARTS, has_sent=False)
-    with tls_peers(8, tmp_path) as hosts, dying([death], hosts):
-        result = deployed(masked(kind), hosts, None, 1)
-    assert_model(result, [(0, 2, 3, 4, 5, 6, 7)])
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,6 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip import Network, gossip_mod, serverless
 from flwr_gossip.addons.secure.client.transport import Purpose
-from flwr_gossip.addons.secure.groups import blocks_of
 from flwr_gossip.addons.secure.masks import Vector
 from flwr_gossip.addons.secure.messages import PASS
 from flwr_gossip.addons.secure.protocol import (
@@ -59,7 +58,6 @@ EIGHT = frozenset(range(8))
     ("params", "left"),
     [
         (SumParams.of_mean(EIGHT), 3),
-        (SumParams.of_stage(EIGHT, 3), 3),
         (SumParams.of_training(EIGHT), 5),
     ],
 )
@@ -89,13 +87,6 @@ def test_no_input_is_in_two_results_of_a_split_network(since):
     totals = {end.total.head[0] for end in ends if isinstance(end, Opened)}
     assert totals in ({0b11111000}, {0b11111000, 0b111}, {0b11111111}, set())
     assert since or totals == {0b11111000}
-
-
-@pytest.mark.parametrize(
-    ("count", "sizes"), [(33, {8, 9}), (47, {9, 10}), (100, {8, 9}), (1000, {31, 32})]
-)
-def test_blocks_are_as_small_as_two_levels_allow(count, sizes):
-    assert set(map(len, blocks_of(tuple(range(count))))) == sizes
 
 
 def counted(nodes, network, **options):

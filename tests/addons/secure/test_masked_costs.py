@@ -10,8 +10,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip import Network, gossip_mod, serverless
-from flwr_gossip.addons.secure.groups import sums_of
-from flwr_gossip.addons.secure.sizes import MaskedMean, SumSizes, sum_levels
+from flwr_gossip.addons.secure.sizes import MaskedMean, SumSizes
 from flwr_gossip.server_free.arrays.roles import Roles
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.simulation import OnlineTrace
@@ -86,20 +85,10 @@ def test_the_server_reads_the_integers_of_a_compressed_sum():
     assert through(3) - through(2) == pytest.approx(BYTES / 4, rel=0.05)
 
 
-@pytest.mark.parametrize("count", [1, 32, 33, 100, 1100])
-def test_the_levels_have_the_sums_of_each_node(count):
-    nodes = tuple(range(count))
-    levels = sum_levels(nodes)
-    for node in nodes[:: 1 + count // 50]:
-        own = [stage for level in levels for stage in level if node in stage.members]
-        assert own == sums_of(nodes, node)
-
-
 @pytest.mark.slow
 @kinds
-def test_many_nodes_pay_for_a_sum_in_each_level(kind):
-    # Two groups of nine nodes and two of eight, and then three sums of eight and one of ten.
-    models = 2 * 2 * (8 + 7) + 2 * (3 * 7 + 9)
+def test_many_nodes_pay_for_one_sum(kind):
+    models = 2 * 33
     timed, untimed = (run(kind, grid, nodes=34, rounds=1) for grid in (on(), {}))
     between = timed.traffic.bytes_between_clients
     assert models < between / BYTES < 1.3 * models  # the keys and the survey come on top

@@ -35,11 +35,11 @@ def test_a_member_that_excludes_others_twice_is_not_left_alone_with_one(hosts):
         deployed(serverless(FedAvg(), folder=""), hosts, None, 1)
 
 
-def test_a_roll_call_believes_nobody_about_the_node_itself():
+def test_a_roll_call_takes_one_valid_entry_from_each_node():
     peer_client = SimpleNamespace(context=SimpleNamespace(node=0))
     means = MaskedMeans(peer_client, None, SimpleNamespace(masks=None), frozenset)
-    claims = {
-        4: SumMessage(Pass(), (np.array([len(Lack) * 0, len(Lack) * 8 + Lack.FAILED], np.uint32),))
-    }
-    with patch.object(Transport, "exchange", return_value=claims):
-        assert means.roll_call(1, tuple(range(40)), own={}) == {8: Lack.FAILED}
+    entries = {1: [Lack.FAILED, Lack.NOTHING], 2: [], 3: [len(Lack)], 4: [Lack.UNTRAINED]}
+    heard = {n: SumMessage(Pass(), (np.array(entries[n], np.uint32),)) for n in entries}
+    with patch.object(Transport, "exchange", return_value=heard):
+        roll = means.roll_call(1, range(NODES), own=Lack.NOTHING)
+    assert roll == {0: Lack.NOTHING, 1: Lack.FAILED, 4: Lack.UNTRAINED}

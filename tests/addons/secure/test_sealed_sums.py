@@ -11,7 +11,6 @@ from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip import Network, gossip_mod, serverless
-from flwr_gossip.addons.secure import groups
 from flwr_gossip.addons.secure.client import means
 from flwr_gossip.addons.secure.client.transport import Purpose
 from flwr_gossip.addons.secure.protocol import Step
@@ -24,7 +23,6 @@ from flwr_gossip.server_free.peers.client.node_peers import NodePeers
 from flwr_gossip.server_free.peers.types import Kind
 from flwr_gossip.server_free.simulation import OnlineTrace
 from support.apps import CrashingApp, by_flower, over_grpc, play
-from support.secure_sites import tls_peers
 from support.secure_stage import Death, dying
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("running_clock", "patient_probes")]
@@ -175,14 +173,6 @@ def test_a_site_sends_its_start_if_the_server_has_another_one(hosts):
     assert further == pytest.approx(2 * 4 * SIZE, rel=0.05)
 
 
-def test_only_one_sum_of_the_last_level_goes_to_the_server(monkeypatch, tmp_path):
-    monkeypatch.setattr(groups, "MOST_MEMBERS", 6)
-    with tls_peers(8, tmp_path) as hosts, arrivals() as found:
-        result = run(over_grpc(hosts), nodes=8, rounds=2)
-    assert found[2] == in_parts(4)
-    assert result.digest == run({}, nodes=8, rounds=2).digest
-
-
 @pytest.mark.parametrize(
     "damage",
     [
@@ -227,12 +217,6 @@ def test_reading_a_mean_costs_each_site_one_more_part():
     two, three = (run(on(upload_bytes_per_s=4 * SIZE), rounds=n) for n in (2, 3))
     seconds = three.simulated_seconds - two.simulated_seconds
     assert seconds == pytest.approx(1 + 3 / 4 + 4 / 4, abs=0.1)
-
-
-def test_a_simulated_server_gets_one_sum_of_the_last_level(monkeypatch):
-    monkeypatch.setattr(groups, "MOST_MEMBERS", 6)
-    one, two = (run(on(), nodes=8, rounds=n).traffic.bytes_through_server for n in (1, 2))
-    assert 4 * SIZE < two - one < 5 * SIZE
 
 
 def test_a_simulated_server_fetches_the_mean_if_the_site_with_the_keys_leaves():

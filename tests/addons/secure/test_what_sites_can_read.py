@@ -15,7 +15,6 @@ import numpy as np
 import pytest
 
 from flwr_gossip import serverless
-from flwr_gossip.addons.secure import groups
 from flwr_gossip.server_free.peers.server.store import Store
 from support.apps import over_grpc
 from support.drawn_projects import LAYERS, MEANS, NOISES, TAG, Federation, Project, draw
@@ -234,9 +233,8 @@ def test_the_checks_find_a_mean_that_is_not_for_the_sites_and_a_second_sum(tmp_p
     assert summed_again(project, [*sightings, second], Crash(1, 3, "broken"))
 
 
-def test_many_sites_show_no_mean_of_a_group(monkeypatch, tmp_path):
-    monkeypatch.setattr(groups, "MOST_MEMBERS", 6)
-    project = Project(noise="aggregate_train", sites=8, rounds=3)
+def test_many_sites_show_no_mean_of_a_group(tmp_path):
+    project = Project("flower's", sites=33, rounds=1)
     simulated = Federation(project)
     simulated.run(partial(serverless, folder=""))
     assert check(project, None, tmp_path).result.digest == simulated.result.digest

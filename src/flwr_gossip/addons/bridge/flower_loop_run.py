@@ -134,7 +134,6 @@ class FlowerLoopRun:
             waits_for_arrivals=is_directed,
             min_nodes=info.min_train_nodes,
             has_optimizer=bool(info.optimizers),
-            has_own_means=is_directed and info.may_average,
             masks_by_default=strategy.masks_by_default,
             growth=strategy._growth(plan),
             absent_sites=arguments.absent_sites(roster, plan),

@@ -122,11 +122,6 @@ class SumParams:
         return SumParams(b"", planned, quorum=1, minimum=1, allows_few=True, counts_quorum=True)
 
     @staticmethod
-    def of_stage(planned: frozenset[int], least: int) -> SumParams:
-        """Return those for one of a large mean's many sums, whose result others may do without."""
-        return replace(SumParams.of_mean(planned), quorum=least, counts_quorum=False)
-
-    @staticmethod
     def of_training(planned: frozenset[int]) -> SumParams:
         """Return the parameters for a training, without a label and a site's own conditions."""
         return SumParams(b"", planned, quorum_of(len(planned)))

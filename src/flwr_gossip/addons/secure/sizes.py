@@ -1,8 +1,7 @@
 """Describes the steps of secure aggregation and the sizes of its messages, for simulations.
 
 Without shared noise, a training takes two sums: a *survey* of the updates' range, then the updates.
-By default, many nodes add in several levels (:mod:`.groups`), and those of a planned run first find
-out in a *roll call* which of them have a model.
+By default, the nodes of a planned run first find out in a *roll call* which of them have a model.
 """
 
 from __future__ import annotations
@@ -11,7 +10,6 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Set
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
-from itertools import chain
 from math import ceil
 from typing import NamedTuple
 
@@ -25,7 +23,6 @@ from flwr_gossip.server_free.arrays.speeds import fastest_first
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
 from flwr_gossip.server_free.sections.secure_sums import Secure
 
-from .groups import MOST_MEMBERS, Nodes, Stage, blocks_of, sums_of
 from .masks import SECRET_BYTES, WORD_BYTES, Body
 from .messages import Ack, Hello, Note, Part, Pass, Release, Sum, SumMessage, to_model
 from .metrics import Reply
@@ -43,9 +40,6 @@ _TYPICAL_INPUT = Input(1.0, Reply({"train_loss": 1.0, "num-examples": 1}, {}))
 _ABOUT_TERM = bytes(48)
 """Stands for the weight and the digest that a member states under the default masks."""
 
-Level = list[Stage]
-"""Sums that run side by side."""
-
 
 @dataclass(frozen=True)
 class SumSizes:
@@ -55,7 +49,6 @@ class SumSizes:
     roles: Roles
     update_bits: int
     secure: Secure | None
-    in_one_sum: bool = False
     _array_bytes: dict[int, dict[str, int]] = field(default_factory=dict)  # by number of terms
 
     def body_bytes(self, size: int, omitted: Collection[str] = ()) -> int:
@@ -65,7 +58,6 @@ class SumSizes:
         """
         if self.secure and self.secure.noise:  # frozen and tied arrays get noise too
             return NoisyBodies(self._base, self.secure.noise, max(2, size)).scale.nbytes
-        size = size if self.secure or self.in_one_sum else min(size, MOST_MEMBERS)
         if size not in self._array_bytes:
             self._array_bytes[size] = self._base.usual_bytes(size, self.update_bits, self.roles)
         return sum(n for name, n in self._array_bytes[size].items() if name not in omitted)
@@ -123,7 +115,7 @@ class MaskedMean(NamedTuple):
     """The masked mean of a round; ``updates`` is node -> its bytes, or 0 without a model.
 
     The sizes are those in a mean of ``num_planned`` nodes. With ``read_bytes``, the fastest member
-    sends so many to the server, or if it ``is_read_in_parts``, its last group sends the sums.
+    sends so many to the server, or if it ``is_read_in_parts``, all members send their sums.
     """
 
     sizes: SumSizes
@@ -144,23 +136,21 @@ class MaskedMean(NamedTuple):
             sums = self.sizes.of_training(len(nodes), body_bytes) if nodes else []
             in_one_group = [[step._replace(senders=nodes)] for step in sums]
             return MeanSteps(in_one_group, with_model, self._is_enough_to_hide)
-        steps: list[list[Move | AllToAll]] = [[*s] for s in _roll_call(nodes) if self.has_roll_call]
+        steps: list[list[Move | AllToAll]] = []
+        if self.has_roll_call and nodes:
+            steps.append([AllToAll(nodes, _wire_bytes(Pass(), (np.zeros(0, np.uint32),)))])
         if not hiding:
             return MeanSteps(steps, frozenset(nodes), lambda members, _: bool(members))
-        # With several levels, planning anew at each dropout would keep all groups in the roll call.
-        first_binding_step = 1 if len(steps) == 1 else 0
-        levels = sum_levels(hiding, self.sizes.in_one_sum)
-        for level in levels:
-            sums_by_group = [self._sums(stage, body_bytes) for stage in level]
-            steps += map(list, zip(*sums_by_group, strict=True))
-        sender = fastest_first(sorted(hiding), self.speeds)[0]
+        first_binding_step, senders = len(steps), sorted(hiding)
+        size = self.sizes.rescaled(body_bytes, self.num_planned, len(senders))
+        sums = self.sizes.of_training(len(senders), max(1, size))
+        steps += [[step._replace(senders=senders)] for step in sums]
         if self.read_bytes and self.is_read_in_parts:
             # The sums of the parts travel before the acknowledgements and the release.
-            (last,) = (work for work in steps[-3] if sender in work.senders)
-            steps[-3] += [Move(node, SERVER, last.size) for node in last.senders]
+            steps[-3] += [Move(node, SERVER, sums[-3].size) for node in senders]
         elif self.read_bytes:
-            steps.append([Move(sender, SERVER, self.read_bytes)])
-        quorum = 1 if levels[1:] else quorum_of(len(hiding))
+            steps.append([Move(fastest_first(senders, self.speeds)[0], SERVER, self.read_bytes)])
+        quorum = quorum_of(len(hiding))
 
         def is_enough(members: Set[int], has_parts: bool) -> bool:
             return len(hiding & members) >= (min(quorum, SMALLEST_GROUP) if has_parts else quorum)
@@ -176,31 +166,6 @@ class MaskedMean(NamedTuple):
         sizes = [self.updates[node] for node in members if self.updates[node]]
         num_hiding = sum(size > ONLY_ZEROS for size in sizes)
         return len(sizes) >= quorum_of(self.num_planned) and num_hiding >= SMALLEST_GROUP
-
-    def _sums(self, stage: Stage, body_bytes: int) -> list[AllToAll]:
-        size = self.sizes.rescaled(body_bytes, self.num_planned, len(stage.blocks))
-        is_lowest = len(stage.blocks[0]) == 1
-        sums = self.sizes.of_training(len(stage.members), max(1, size))
-        return [
-            step._replace(senders=stage.members, has_inputs=step.has_inputs and is_lowest)
-            for step in sums
-        ]
-
-
-def sum_levels(members: Collection[int], in_one_sum: bool = False) -> list[Level]:
-    """Return the sums of all ``members`` of a mean under the default masks, level by level."""
-    nodes: Nodes = tuple(sorted(members))
-    blocks = blocks_of(nodes, in_one_sum)
-    if len(blocks) == len(nodes):
-        return [[Stage(nodes, blocks)]] if nodes else []
-    lower = [list(chain(*level)) for level in zip(*map(sum_levels, blocks), strict=True)]
-    return [*lower, list(dict.fromkeys(sums_of(nodes, node)[-1] for node in blocks[0]))]
-
-
-def _roll_call(nodes: Collection[int]) -> list[list[AllToAll]]:
-    levels, size = sum_levels(nodes), _wire_bytes(Pass(), (np.zeros(0, np.uint32),))
-    levels = [levels[0], *levels] if len(levels) > 1 else levels
-    return [[AllToAll(stage.members, size) for stage in level] for level in levels]
 
 
 @lru_cache(maxsize=64)

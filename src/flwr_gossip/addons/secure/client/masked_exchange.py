@@ -55,19 +55,19 @@ class MaskedGroup:
         if round <= context.adopted:
             return self._stored_mean(ModelId(round, slots[context.node], context.node), training)
         weight = training.examples if self.means.options.weighted_by else 1.0
-        own = {} if training.rounded else {context.node: Lack.NOTHING}
+        own = None if training.rounded else Lack.NOTHING
         if trained is None or not weight:
-            own = {context.node: Lack.FAILED if training.fault else Lack.UNTRAINED}
-        roll = self.means.roll_call(round, tuple(sorted(slots)), own)
+            own = Lack.FAILED if training.fault else Lack.UNTRAINED
+        roll = self.means.roll_call(round, slots.keys(), own)
         if trained is None or not weight:
             return Pooled(None, training)
 
         without_term = {node: lack for node, lack in roll.items() if lack != Lack.NOTHING}
-        nodes = tuple(sorted(slots.keys() - without_term.keys()))
+        nodes = slots.keys() - without_term.keys()
         # If all terms are rounded, the round is repeated with wider floats. It must have only one
         # sum, since a node that dropped out in between would be the difference of the two.
         if Lack.NOTHING not in roll.values():
-            self.means.decline(round, nodes)  # others may have heard a node that has died since
+            self.means.decline(round)  # others may have heard a node that has died since
             return Pooled(None, training)
 
         training = replace(training, rounded={})
@@ -76,11 +76,10 @@ class MaskedGroup:
             return Pooled(None, without_result(training, mean, 0))
         if training.names is None:  # it has not trained, and learns the arrays' names from others
             return Pooled(None, training)
-        model, _, total_weight, missing = mean.term
         failed = sorted(slots[node] for node, lack in without_term.items() if lack == Lack.FAILED)
-        absent = sorted([*failed, *(slots[node] for node in missing)])
-        training = replace(training, examples=total_weight / (len(nodes) - len(missing)))
-        return Pooled(model, training, tuple(absent), tuple(failed))
+        absent = sorted([*failed, *(slots[node] for node in nodes - mean.members)])
+        training = replace(training, examples=mean.weight / len(mean.members))
+        return Pooled(mean.model, training, tuple(absent), tuple(failed))
 
     def _stored_mean(self, id: ModelId, training: TrainingOutcome) -> Pooled:
         """Return the mean that this node has published earlier, which may be the only copy."""

@@ -7,14 +7,12 @@ them, and the others share its result.
 
 from __future__ import annotations
 
-import math
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from msgspec import structs
 
-from flwr_gossip.addons.secure.groups import Nodes, blocks_of
 from flwr_gossip.addons.secure.pooling import open_mean
 from flwr_gossip.addons.secure.updates import StartModel
 from flwr_gossip.clients.exchange.averaging import Averaging, Mixed, MixingScope, SentModel
@@ -112,30 +110,22 @@ class OpenMean:
             lengths = {node: tuple(term_of(node).lengths(roles)) for node in nodes}
             usual = Counter(lengths.values()).most_common(1)[0][0]
             nodes = tuple(node for node in nodes if lengths[node] == usual)
-        return SharedModel.of(self._mean(round, nodes, term_of).model).decoded()
+        return SharedModel.of(self._mean(round, nodes, term_of)).decoded()
 
-    def _mean(self, round: int, nodes: Nodes, term_of: Callable[[int], Term]) -> Term:
+    def _mean(self, round: int, nodes: Sequence[int], term_of: Callable[[int], Term]) -> Model:
         """Return the mean of ``nodes``. Their models are read anew each time: they may be large."""
-        masks = self.options.masks
-        blocks = blocks_of(nodes, bool(masks and masks.in_one_sum))
-        if len(blocks) < len(nodes):
-            term_of = {block[0]: self._mean(round, block, term_of) for block in blocks}.__getitem__
-        ids = [block[0] for block in blocks]
-        base = term_of(ids[0]).base
-        weights = []
-        for term in map(term_of, ids):
-            weights.append(term.weight)
-            if base.is_common and not _is_same(base, term.base):
-                base = StartModel.unknown(base.model)
+        base = term_of(nodes[0]).base
+        if not all(_is_same(base, term_of(node).base) for node in nodes[1:]):
+            base = StartModel.unknown(base.model)
 
         def members() -> Iterable[tuple[int, Model, float]]:
-            for id, weight in zip(ids, weights, strict=True):
-                yield id, term_of(id).model, weight
+            for node in nodes:
+                term = term_of(node)
+                yield node, term.model, term.weight
 
-        mean = open_mean(base, members, len(ids), self.options, round)
-        return Term(mean, base, math.fsum(weights))
+        return open_mean(base, members, len(nodes), self.options, round)
 
 
 def _is_same(base: StartModel, other: StartModel) -> bool:
     pairs = zip(base.model.values(), other.model.values(), strict=True)
-    return other.is_common and all(a is b or same_bits(a, b) for a, b in pairs)
+    return all(a is b or same_bits(a, b) for a, b in pairs)

@@ -10,7 +10,7 @@ usually has that model already, so a trained model and a sealed sum only name it
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -37,7 +37,7 @@ from flwr_gossip.server_free.sections.secure_sums import LEFT_OUT, SUM_SKIPPED
 
 from .group_mean import publish_whole
 from .masked_exchange import left_out
-from .means import MaskedMeans, Mean, Reader
+from .means import MaskedMeans, Mean
 from .terms import Term, mean_of_slots
 
 _START_AT = "start-at"
@@ -101,16 +101,16 @@ class OrderedMean(Averaging):
         digest = ModelMetadata.of(models[min(own)], node, signature).start
         trained = mean_of_slots(models, own, self.means.options.roles)
         term = Term.of(trained, start, weight, order.model.summed(signature))
-        nodes = tuple(sorted(set(order.averagers) - {VACANT}))
-        reader = Reader(order.change_from, self.send_part) if order.seal else None
-        mean = self.means.mean(round, nodes, term, reader, bytes.fromhex(order.seal))
-        added = set() if isinstance(mean, Skipped) else set(nodes).difference(mean.term.missing)
+        nodes = set(order.averagers) - {VACANT}
+        send_part = self.send_part if order.seal and order.change_from in nodes else None
+        mean = self.means.mean(round, nodes, term, bytes.fromhex(order.seal), send_part)
+        added = frozenset() if isinstance(mean, Skipped) else mean.members
         missing = self._missing(slot, added, mean)
         if isinstance(mean, Mean) and mean.sealed:
             self._keep(mean.sealed, term, start, tuple(entry.slot for entry in missing))
         metadata = ModelMetadata(examples=weight, start=digest)
         return Mixed(
-            dict(start if isinstance(mean, Skipped) or mean.sealed else mean.term.model),
+            dict(start if isinstance(mean, Skipped) or mean.sealed else mean.model),
             round + 1,
             missing=missing,
             is_average=bool(added),
@@ -157,7 +157,7 @@ class OrderedMean(Averaging):
         self._cache_start(self._start_at, start)
         self._pack = partial(self._packed, sealed, start, is_in_parts=True)
 
-    def _missing(self, slot: int, added: set[int], mean: Mean | Skipped) -> list[MissingModel]:
+    def _missing(self, slot: int, added: Set[int], mean: Mean | Skipped) -> list[MissingModel]:
         """Return the order's models that are not in the sum."""
         model, peer_client = self.order.model, self.means.peer_client
         not_arrived, active = [], self.publisher.plan.active(model.round)

@@ -25,13 +25,11 @@ from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, Missing, Mo
 
 
 class Term(NamedTuple):
-    """A node's trained model, or the mean of a block of nodes, with its weight."""
+    """A node's trained model with its weight."""
 
     model: Model
     base: StartModel
     weight: float
-    missing: tuple[int, ...] = ()
-    """The nodes of the block whose models are not in its mean."""
 
     @staticmethod
     def of(trained: Model, start: Model, weight: float, signature: Signature) -> Term:

@@ -24,7 +24,6 @@ from flwr_gossip.server_free.plans import Source
 from flwr_gossip.server_free.support.logs import log, sanitize
 
 _STEPS = len(Step)
-_LEVELS = 8
 SURVEYS = 4
 """How often the members of one sum may begin it."""
 _NODES = 1 << 20
@@ -41,7 +40,7 @@ class Purpose(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Transport:
-    """Carries one sum; ``level`` counts those of a large mean, see :mod:`..groups`.
+    """Carries one sum.
 
     ``survey`` counts the earlier surveys of this sum.
     ``given_up`` returns the nodes that do not count for the quorum unless they take part.
@@ -52,7 +51,6 @@ class Transport:
     timeouts: FetchTimeouts
     round: int
     purpose: Purpose
-    level: int = 0
     survey: int = 0
     given_up: Callable[[], Set[int]] = frozenset
     on_sum: Callable[[Body], None] = lambda part: None
@@ -154,7 +152,7 @@ class Transport:
     def _id(self, position: int, sender: int, reader: int) -> ModelId:
         """Return the id of the message for ``reader``; only parts differ from reader to reader."""
         order = self.peer_client.context.members.version  # no other order of the run has it
-        exchange = (order * len(Purpose) + self.purpose) * _LEVELS + self.level
+        exchange = order * len(Purpose) + self.purpose
         number = (exchange * SURVEYS + self.survey) * ATTEMPTS * _STEPS + position
         addressee = reader if position % _STEPS == Step.PARTS else 0
         return ModelId(self.round, number * _NODES + addressee, sender, Kind.MASKED)

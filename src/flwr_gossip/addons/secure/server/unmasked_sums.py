@@ -58,7 +58,7 @@ def sum_sizes(spec: RunSpec) -> SumSizes | None:
     if spec not in _SIZES and (masks := spec.secure(in_turn=False) or spec.masks(False)):
         model, roles = from_record(spec.initial.shared), spec.initial.roles
         secure = spec.secure(in_turn=False)
-        _SIZES[spec] = SumSizes(model, roles, masks.update_bits, secure, spec.has_own_means)
+        _SIZES[spec] = SumSizes(model, roles, masks.update_bits, secure)
     return _SIZES.get(spec)
 
 
