@@ -89,7 +89,7 @@ def test_no_input_is_in_two_results_of_a_split_network(since):
     assert since or totals == {0b11111000}
 
 
-def counted(nodes, network, **options):
+def counted(nodes, network, secure=None, **options):
     """Return the nodes whose updates are in the model after one round."""
     app = ClientApp(mods=[gossip_mod])
 
@@ -100,7 +100,7 @@ def counted(nodes, network, **options):
         content = {"arrays": ArrayRecord([weights]), "metrics": MetricRecord({"num-examples": 1})}
         return Message(RecordDict(content), reply_to=message)
 
-    strategy = serverless(FedAvg(fraction_evaluate=0, **options))
+    strategy = serverless(FedAvg(fraction_evaluate=0, **options), secure=secure)
     start = ArrayRecord([np.ones(BYTES // 4, np.float32)])
     result = play(strategy, app, nodes, 1, start, grid={"network": network}, timeout=3600)
     changes = result.arrays["0"].numpy()[:nodes] - 1
@@ -125,14 +125,15 @@ def test_a_simulated_sum_goes_on_with_a_minority(kind):
 
 @pytest.mark.slow
 @kinds
-def test_many_updates_count_although_phones_drop_out_all_the_time(kind):
+def test_a_round_counts_although_phones_drop_out_all_the_time(kind):
     slower = 20e6 / BYTES  # as if the model had 20 MB
     network = Network.mobile(
         upload_bytes_per_s=LogNormal(1.25e6 / slower, 0.7),
         download_bytes_per_s=LogNormal(5e6 / slower, 0.7),
         server_bytes_per_s=inf,
     )
-    assert len(counted(100, network, **kind)) > 40
+    assert len(counted(100, network, **kind)) > 10  # each dropout repeats the masked sum
+    assert len(counted(100, network, secure=False, **kind)) > 40
 
 
 @pytest.mark.slow

@@ -88,10 +88,11 @@ def test_the_server_reads_the_integers_of_a_compressed_sum():
 @pytest.mark.slow
 @kinds
 def test_many_nodes_pay_for_one_sum(kind):
-    models = 2 * 33
+    keys = 2 * (34 * 33) * (2 * 34 * 32)  # in both sums, each release has two secrets for each node
+    models = 2 * 33 + keys / BYTES
     timed, untimed = (run(kind, grid, nodes=34, rounds=1) for grid in (on(), {}))
     between = timed.traffic.bytes_between_clients
-    assert models < between / BYTES < 1.3 * models  # the keys and the survey come on top
+    assert models < between / BYTES < 1.3 * models  # the other messages come on top
     assert untimed.traffic.bytes_between_clients == pytest.approx(between, rel=0.001)
     assert timed.digest == untimed.digest
 
