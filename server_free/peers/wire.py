@@ -173,6 +173,7 @@ def fetch_request(
         challenge=challenge,
         oldest=oldest,
         room=room,
+        first=context.first,
         members_version=context.members.version,
     )
 
