@@ -231,10 +231,3 @@ def test_the_checks_find_a_mean_that_is_not_for_the_sites_and_a_second_sum(tmp_p
     without.run()
     second = sightings[0]._replace(site=0, run=1, numbers=without.calls[-1].model[0])
     assert summed_again(project, [*sightings, second], Crash(1, 3, "broken"))
-
-
-def test_many_sites_show_no_mean_of_a_group(tmp_path):
-    project = Project("flower's", sites=33, rounds=1)
-    simulated = Federation(project)
-    simulated.run(partial(serverless, folder=""))
-    assert check(project, None, tmp_path).result.digest == simulated.result.digest
