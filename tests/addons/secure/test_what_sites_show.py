@@ -134,7 +134,7 @@ def test_a_marker_is_found_only_without_the_option(tmp_path, relay, secure):
 def is_first_part(id):
     """Return whether node 0 has sent this as a part of its masked update in round 1."""
     exchange, position = divmod(id.slot >> 20, ATTEMPTS * len(Step))
-    place = exchange // SURVEYS // 8 % len(Purpose), position
+    place = exchange // SURVEYS % len(Purpose), position
     return (id.kind, id.node, id.round, *place) == (Kind.MASKED, 0, 1, Purpose.UPDATE, Step.PARTS)
 
 
