@@ -13,9 +13,9 @@ Each event gets a run of its own, which is then recomputed in numpy. It passes i
 - it ends by itself with the model of the unbroken run. If the event hits a site or a half, that one
   may miss rounds, and the model is the reference's without the rounds that the result names.
   Such an event may also cost all sites the one masked sum that it interrupts;
-- no site trains more than one round twice, loses its state, or trains apart: from another model
-  than the reference's, or while it and others do without each other;
-- with open ports, Gossip trains for at least half of the time without its coordinator.
+- no site trains more than one order twice, loses its state, or trains apart: from another model
+  than the reference's, or while it and others do without each other. An order is one masked round,
+  or up to 30 s of Gossip.
 
 "Until back" counts the rounds that a site that was left out misses once it is able to take part.
 That is 5 s after its network is back, or 20 s (two Flower messages) after its SuperNode connects.
@@ -47,6 +47,7 @@ from rich.table import Table
 
 from harness.local_processes import LocalError
 from outage_lab import usage
+from outage_lab.checks import ORDER_S
 from outage_lab.deployment import deployed
 from outage_lab.events import EVENTS, Event
 from outage_lab.ledger import SITES
@@ -65,23 +66,20 @@ PERIODS = 6
 console = Console(width=None if sys.stdout.isatty() else 190, highlight=False, markup=False)
 
 
-def step_of(
-    event: Event, strategy: str, site: int, options: argparse.Namespace, calm_s: float = 0.0
-) -> Step:
+def step_of(event: Event, site: int, options: argparse.Namespace, calm_s: float = 0.0) -> Step:
     """Return an event as the options ask for it."""
-    needs_nobody = options.ports == "open" and strategy == "gossip"
-    trains_on = needs_nobody and event.name == "coordinator-cut"
-    return Step(event, event.quick_s if options.quick else event.seconds, site, trains_on, calm_s)
+    return Step(event, event.quick_s if options.quick else event.seconds, site, calm_s)
 
 
 def training_s(step: Step, strategy: str) -> float:
     """Return for how long some sites may train until all is well again after an event."""
     event = step.event
-    if event.name == "site-reboots" or (event.ends_run and strategy == "gossip"):
-        return step.seconds + RESTART_S
-    if event.loses != "nobody" or step.trains_on:
-        return step.seconds + RETURN_S
-    return 0.0
+    order_s = ORDER_S if strategy == "gossip" else 0.0
+    if event.name == "site-reboots":
+        return step.seconds + RESTART_S + order_s
+    if event.loses != "nobody":
+        return step.seconds + RETURN_S + order_s
+    return order_s
 
 
 def num_rounds(steps: Sequence[Step], strategy: str, options: argparse.Namespace) -> int:
@@ -100,7 +98,7 @@ def single_trials(events: Sequence[Event], options: argparse.Namespace) -> Itera
             elif name in by_name:
                 event = by_name[name]
                 site = random.Random(f"{options.seed} {name} {strategy}").choice(SITES)
-                step = step_of(event, strategy, site, options)
+                step = step_of(event, site, options)
                 rounds = num_rounds([step], strategy, options)
                 yield Trial(name, strategy, rounds, options.train_seconds, [step])
 
@@ -113,7 +111,7 @@ def soak_trial(strategy: str, events: Sequence[Event], options: argparse.Namespa
     while sum(step.calm_s + step.seconds for step in steps) < 60 * options.soak:
         waiting = waiting or draws.sample(events, len(events))
         calm_s = draws.uniform(*(QUICK_CALM_S if options.quick else CALM_S))
-        steps.append(step_of(waiting.pop(), strategy, draws.choice(SITES), options, calm_s))
+        steps.append(step_of(waiting.pop(), draws.choice(SITES), options, calm_s))
     return Trial(
         "soak",
         strategy,

@@ -117,8 +117,7 @@ def provide_for_final_model(
 ) -> None:
     """After a run's last segment, arrange to save the final model if the ServerApp goes silent."""
     peer_client = session.peer_client
-    is_cut_short = 0 < peer_client.context.last < request.last
-    if not (request.save.save_as and peer_client.info.save_models and work.rounds) or is_cut_short:
+    if not (request.save.save_as and peer_client.info.save_models and work.rounds):
         return
     progress = work.rounds[-1].progress
     if work.fault or not progress.completed or any(r.training.awaits_form for r in work.rounds):

@@ -54,7 +54,7 @@ def train_while_mixing(
     """
     session = node.session
     started_at = time.monotonic()
-    session.begin(round, round)
+    session.peer_client.begin_training()
     # The mixed model is evaluated with the private layers from before the training.
     previous_code = node.code.with_current_layers()
     start = Start(round, progress.layout, dict(start_model))

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from math import inf
 from typing import Any, NamedTuple, Protocol
 
 from flwr.app import Context, Message, RecordDict
@@ -19,10 +18,8 @@ from flwr_gossip.server_free.messages.requests import EvaluationRequest, Segment
 from .outcomes import (
     EvaluationOutcome,
     Noise,
-    RoundOutcome,
     TrainingOutcome,
     TrainReply,
-    Usage,
     Work,
 )
 from .session import Session
@@ -43,7 +40,7 @@ class Budget(Addition):
     """A node's differential-privacy budget. The base class is unlimited and counts nothing."""
 
     def recall(self) -> None:
-        """Load the spent budget, to report on rounds that an earlier client has trained."""
+        """Load the spent budget, to report on a round that an earlier client has trained."""
 
     def is_used_up(self) -> bool:
         """Return whether another round like the last one would exceed the maximum."""
@@ -97,25 +94,6 @@ class Group(TrainingGroup, Protocol):
         """Return the ``local`` evaluation with the group's metrics, or without metrics."""
 
 
-class RoundSaver:
-    """Checkpoints a segment's rounds, so that a resumed run can replay them. A no-op by default."""
-
-    @property
-    def replayed(self) -> list[RoundOutcome]:
-        """The rounds of this order that the node has finished for an earlier run."""
-        return []
-
-    def before_publishing(self, outcome: RoundOutcome, slot: int) -> None:
-        """Save a round, which counts as finished as soon as its model is published."""
-
-    def after_publishing(self, outcome: RoundOutcome) -> None:
-        """Complete the saved round, for instance by an evaluation that was postponed."""
-
-    def added_to(self, usage: Usage, last: float = inf) -> Usage:
-        """Return ``usage`` plus the usage of the replayed rounds up to ``last``."""
-        return usage
-
-
 class StateSaver(Addition):
     """Restores and checkpoints ``Context.state`` during one message. A no-op by default."""
 
@@ -126,9 +104,11 @@ class StateSaver(Addition):
         """Save the state if the block changes it."""
         return nullcontext()
 
-    def begin_rounds(self, session: Session, request: SegmentRequest) -> RoundSaver:
-        """Restore the state for a segment, and return the saver for its rounds."""
-        return RoundSaver()
+    def begin_segment(self, session: Session, request: SegmentRequest) -> None:
+        """Restore the state for a segment. :meth:`add_to` saves it afterwards."""
+
+    def save_round(self, round: int) -> None:
+        """Save the state after a local update, before the other nodes can use its model."""
 
     def end_segment(self) -> None:
         """Leave a checkpoint reference in the state for the next message, even after a failure."""

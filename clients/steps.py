@@ -32,7 +32,6 @@ from flwr_gossip.server_free.messages import (
     SITS_OUT,
     Findings,
 )
-from flwr_gossip.server_free.peers.types import SegmentEnded
 from flwr_gossip.server_free.sections.secure_sums import NOTHING_TO_ADD, SUM_SKIPPED
 
 from .exchange import HalfStep, Mixed
@@ -99,8 +98,6 @@ def still_reporting(step: LocalStep, round: int, progress: Progress) -> Iterator
     """
     try:
         yield
-    except SegmentEnded:
-        raise
     except Exception as error:
         outcome = RoundOutcome(
             round=round,

@@ -97,10 +97,6 @@ class PeerUnreachable(PeerError):
     """No peer answers at an address."""
 
 
-class OrderNotTaken(PeerUnreachable):
-    """A peer does not answer the ServerApp. No peer has acted yet, so it is safe to retry."""
-
-
 class MailboxFull(PeerError):
     """The memory limit of a peer is exceeded."""
 

@@ -16,7 +16,6 @@ from flwr.app import Message, MetricRecord, RecordDict
 
 from flwr_gossip.server_free.messages import MissingModel
 
-from .nodes.interims import EndedRounds
 from .nodes.messenger import Answers
 from .values.order import Order
 from .values.outcome import Outcome
@@ -38,10 +37,6 @@ class AddOn:
 
     def read(self, state: RunState, order: Order, answers: Answers) -> Outcome:
         """Return the changes that follow from the nodes' answers to an order."""
-        return []
-
-    def read_rounds(self, state: RunState, ended: EndedRounds) -> Outcome:
-        """Return the changes that follow from rounds that have ended in the middle of a segment."""
         return []
 
     def read_discarded(self, order: Order, answers: Answers) -> Outcome:

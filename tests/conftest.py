@@ -221,9 +221,9 @@ def no_charts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def whole_segments(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let members change only at a segment's planned end, so that no round depends on timing."""
-    has_changes = "flwr_gossip.strategies.nodes.arrivals.Arrivals.has_changes"
-    monkeypatch.setattr(has_changes, lambda arrivals: arrivals.invite_if_due())
+    """Ask absent nodes only between two segments, so that no round depends on timing."""
+    watch = "flwr_gossip.strategies.nodes.arrivals.Arrivals.watch"
+    monkeypatch.setattr(watch, lambda arrivals: arrivals.invite_if_due())
 
 
 @pytest.fixture

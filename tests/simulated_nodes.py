@@ -92,13 +92,13 @@ class Deployment:
     """Node numbers and Flower node ids are the same here."""
 
     def __init__(
-        self, num_nodes, script=(), *, rounds_per_lease=None, is_standing=False, seed=0, **terms
+        self, num_nodes, script=(), *, rounds_per_lease=None, has_more_rounds=False, seed=0, **terms
     ):
         self.terms = LeaseConfig(TIMEOUT_S, PEER_TIMEOUT_S, rounds_per_lease, **terms)
         self.control = Control(self.terms, Random(seed))
         self.now = 0.0
         self.script = deque(sorted(script, key=lambda event: event[0]))
-        self.is_standing = is_standing
+        self.has_more_rounds = has_more_rounds
         self.lacks_relay = self.is_stopped = False
         self.sites = [Site() for _ in range(num_nodes)]
         self.live = set(range(num_nodes))
@@ -247,8 +247,8 @@ class Deployment:
             awaited=awaited,
             pauses=pauses,
             silence_s=PEER_TIMEOUT_S,
-            is_standing=self.is_standing,
-            has_turns=self.is_standing,
+            has_more_rounds=self.has_more_rounds,
+            has_turns=self.has_more_rounds,
         )
         for node, reason in self.control.arbitrate(len(self.orders), state).absent.items():
             self._fail(node, reason)

@@ -17,6 +17,8 @@ TOLERANCE = 1e-9
 """For rounding. One wrong or missing training moves the weights by 1e-4 or more."""
 BACK_WITHIN = 2
 """A site that is away at the end fails a trial if it could have joined more rounds than this."""
+ORDER_S = 30.0
+"""The longest order of Gossip: 15 s, or 25 times an overhead of about a second."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,8 +35,6 @@ class Incident:
         All sites have trained together again.
     may_lose : tuple of frozenset
         The groups of sites, of which one may be left out. Empty if no round may be lost.
-    trains_on : bool
-        True if the training must go on during the fault.
     """
 
     name: str
@@ -43,7 +43,6 @@ class Incident:
     able: float
     settled: float
     may_lose: tuple[frozenset[int], ...] = ()
-    trains_on: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +106,9 @@ def judge(
     if lacking := sorted(set(range(1, num_rounds + 1)) - {*result.counted, *mixing.skipped}):
         misses.append(f"the result has no metrics of {_rounds_text(lacking)}")
 
-    run = _Run(trainings, mixing, reference, _usual_round_s(trainings, incidents))
+    round_s = _usual_round_s(trainings, incidents)
+    order_rounds = 1.0 if strategy == "serverless" else max(1.0, ORDER_S / round_s)
+    run = _Run(trainings, mixing, reference, round_s, order_rounds)
     starts = [incident.began for incident in incidents]
     first, *others = pairwise([-math.inf, *starts, math.inf])
     misses += [f"without any event, {miss}" for miss in run.misses(*first, None)]
@@ -131,9 +132,15 @@ class _Run:
     """The trainings of a run beside its reference."""
 
     def __init__(
-        self, trainings: Sequence[Training], mixing: Mixing, reference: Reference, round_s: float
+        self,
+        trainings: Sequence[Training],
+        mixing: Mixing,
+        reference: Reference,
+        round_s: float,
+        order_rounds: float,
     ) -> None:
         self.round_s = round_s
+        self._order_rounds = order_rounds
         self._trainings = trainings
         self._mixing = mixing
         self._counted = mixing.counted()
@@ -163,8 +170,6 @@ class _Run:
         for (site, rounds), num_late in zip(left_out.items(), late, strict=True):
             if num_late > BACK_WITHIN and not self._counted[max(rounds) :, site].any():
                 misses.append(f"site {site} never returned")
-        if incident.trains_on and meanwhile * self.round_s < (incident.ended - began) / 2:
-            misses.append(f"only {meanwhile} rounds were trained meanwhile")
         after = [one for one in self._trainings if one.ended > incident.ended]
         firsts = [
             next((one.began for one in after if one.site == site), math.inf) for site in SITES
@@ -193,7 +198,7 @@ class _Run:
         skipped = [round for round in self._rounds(began, end) if round in self._mixing.skipped]
         if len(skipped) > (1 if may_lose else 0):
             misses.append(f"the masked sum is lost in {_rounds_text(skipped)}")
-        if (twice := self._twice(began, end)) > (1 if incident else 0):
+        if (twice := self._twice(began, end)) > (self._order_rounds if incident else 0):
             misses.append(f"a site trained {twice} rounds twice")
         for site in SITES:
             own = [one for one in self._during(began, end) if one.site == site]

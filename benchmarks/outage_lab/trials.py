@@ -27,15 +27,11 @@ STUCK_S = 420.0
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """An event of a run, after ``calm_s`` seconds without one. It may hit ``site``.
-
-    With ``trains_on``, the sites must train while it lasts.
-    """
+    """An event of a run, after ``calm_s`` seconds without one. It may hit ``site``."""
 
     event: Event
     seconds: float
     site: int
-    trains_on: bool = False
     calm_s: float = 0.0
 
 
@@ -156,7 +152,6 @@ class _Progress:
             able=ended + event.able_after_s,
             settled=time.time(),
             may_lose=event.may_lose(step.site),
-            trains_on=step.trains_on,
         )
 
     def _settle(self, what: str, since: float = 0.0, dead_run: int | None = None) -> None:

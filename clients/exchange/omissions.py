@@ -10,8 +10,7 @@ limits:
 
 - Arrays of less than 64 bytes are always sent, and so are the records in ``travelling``.
 - From the second order on, an all-reduce sizes its parts by the arrays that are sent. If many more
-  begin to be sent, a segment with leases ends early; without leases, the parts adapt in the next
-  segment.
+  begin to be sent, the parts adapt in the next segment.
 - In an all-reduce, ties beyond the first 256 hold only up to rounding, and tied arrays of less than
   16 kB may be sent. In a round in which only some nodes tie a larger array, each node fetches the
   whole models.

@@ -5,9 +5,9 @@ evidence comes only from the lease's encrypted stream and from the site's own pe
 site has a say. A run is gone in two cases:
 
 - The ServerApp has ended the lease while the client was working, as it does after an abort.
-- The ServerApp has closed its connection and stays away, as when it is killed, and the client has
-  stopped finishing rounds. Sites that make progress train on, since a resumed run uses these
-  rounds, and since they can save the final model by themselves.
+- The ServerApp has closed its connection and stays away, as when it is killed. A resumed run
+  repeats the order, so its rounds are of no use. Only in the run's last order do the sites go on
+  for as long as they finish rounds, since they can save the final model by themselves.
 
 Silence is never evidence: a coordinator or a relay that cannot be reached may come back. An idle
 client needs no such certainty, because ending its lease loses nothing; see :mod:`.serving`.
@@ -74,7 +74,7 @@ class RunWatch:
             self._progress_at = None
 
     def count_round(self) -> None:
-        """Record that the client has finished a round of its message."""
+        """Record that the client has finished a round of the run's last order."""
         now = time.monotonic()
         if self._progress_at is not None:
             self._rounds_s.append(now - self._progress_at)

@@ -76,7 +76,7 @@ def check_run(metadata: Metadata) -> None:
 
 
 def count_round(metadata: Metadata) -> None:
-    """Record that the message being handled has finished a round."""
+    """Record that the message being handled has finished a round of the run's last order."""
     if entry := _in_work.get(metadata.message_id):
         entry.watch.count_round()
 

@@ -19,8 +19,8 @@ separately. A link that breaks within a round can leave one site with a model th
 missing. They then start that one round from different means, which ``result.missing_models``
 records.
 
-While the ServerApp is away, a strategy that orders each round waits, as under FedAvg. It still
-samples from all nodes. Pauses and outages do not count toward ``timeout``.
+While the ServerApp is away, the nodes finish their order and wait, as under FedAvg. A strategy
+still samples from all nodes. Pauses and outages do not count toward ``timeout``.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ class Standstill:
     """The live voters and paused non-voters that the ServerApp is in contact with."""
     pauses: Mapping[int, PauseState]
     """Node -> its pause, for the paused nodes in ``reached``."""
-    is_standing: bool
+    has_more_rounds: bool
     """True if the order has further rounds, which a majority could train out of contact."""
     is_settled: bool
     """True if the pauses have been stable for long enough to rule out a short interruption."""
@@ -149,7 +149,7 @@ def side_to_go_on(state: Standstill) -> Nodes | None:
     if state.paused_s < NO_MAJORITY_S:
         return None
     # A majority that the ServerApp cannot reach may still be training.
-    if state.is_standing and has_majority(voters, voters - state.reached):
+    if state.has_more_rounds and has_majority(voters, voters - state.reached):
         return None
     return max([*sides, working], key=rank)
 

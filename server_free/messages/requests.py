@@ -37,15 +37,16 @@ class RunAttempt(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Distinguishes this run from the earlier runs of a resumed training; see :class:`.RunContext`.
 
     ``key`` is random, and ``run_no`` counts the earlier runs. This run resumes after round
-    ``resumed``, and may reuse stored models up to round ``adopted``. ``discarded`` is the id of a
+    ``resumed``, and keeps stored models up to ``kept_round``. ``discarded`` is the id of a
     training that was restarted as this one with other array shapes, or "". The discarded training
     has no final model.
     """
 
     key: bytes
     resumed: int = 0
-    adopted: int = 0
+    kept_round: int = 0
     run_no: int = 0
+    first_run_no: int = 0
     discarded: str = ""
 
 
@@ -232,8 +233,6 @@ class Train(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         The node's consecutive failures before the segment, so that a pause can outlast a segment.
     max_epsilon : float
         The option of the strategy, or 0 without a maximum.
-    order : str
-        With this id, the client saves each round, and replays those that it has saved under it.
     """
 
     evaluate_after: list[int] = []
@@ -244,7 +243,6 @@ class Train(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     trains_slot: int = -1
     backoff: Backoff | None = None
     max_epsilon: float = 0.0
-    order: str = ""
 
 
 class Mix(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -120,20 +120,32 @@ MODEL_FILE = Format(
     },
 )
 STORE = Format(
-    "store", 3, PeerError, {1: stores.record_1_to_2, 2: stores.record_2_to_3}, stores.record_number
+    "store",
+    4,
+    PeerError,
+    {
+        1: stores.record_1_to_2,
+        2: stores.record_2_to_3,
+        3: dict,  # 3 also has the ServerApp's certificate, which is ignored
+    },
+    stores.record_number,
 )
 AWAITED_MODEL = Format(
     "awaited model",
-    3,
+    4,
     PeerError,
-    {1: stores.awaited_1_to_2, 2: dict},  # 2 also lists forwarded pairs, which are ignored
+    {
+        1: stores.awaited_1_to_2,
+        2: dict,  # 2 also lists forwarded pairs, which are ignored
+        3: dict,  # so is the ServerApp's certificate in 3
+    },
     _format_1,
 )
 SUPERVISION = Format("supervised training", 2, RunError, {1: dict})  # 1 keeps no stopped run
 OWN_STATE = Format("strategy state", 2, CheckpointError, {1: fields.own_state_1_to_2})
 PRIVACY_COUNT = Format("privacy count", 1, PeerError, unnumbered=_format_1)
 SUM_LEDGER = Format("ledger of secure sums", 2, PeerError, {1: dict})  # 1 has no conditions
-SAVED_STATE = Format("saved state", 1, PeerError)
+SAVED_STATE = Format("saved state", 2, PeerError, {1: lambda state: state})  # 1 also logs rounds
 COORDINATOR = Format("coordinator", 1, RunError)
 INVITATION = Format("invitation", 1, RunError)
 # The next three store their number only from format 2 on. In a history, the number would be a new

@@ -172,7 +172,7 @@ class InProcessPeerClient(PeerClient):
             context.run_no,
             context.checkpoint,
             context.num_slots,
-            adopted=context.adopted,
+            kept_round=context.kept_round,
         )
         self._attachment: Attachment | None = None
         if context.segment:
@@ -233,7 +233,7 @@ class InProcessPeerClient(PeerClient):
 
     def _read(self, id: ModelId) -> Answer:
         ctx = self.context
-        return self._mailbox.get(ctx.training, ctx.key, id, ctx.node, ctx.segment, ctx.first)
+        return self._mailbox.get(ctx.training, ctx.key, id, ctx.node, ctx.segment)
 
     def _received(self, id: ModelId, answer: Ready) -> Model:
         """Return the decoded model, and count it as traffic if it comes from another node."""
@@ -304,9 +304,6 @@ class InProcessPeerClient(PeerClient):
         self._check_open()
         ctx = self.context
         self._mailbox.report_missing(ctx.training, ctx.segment, missing, run=self._run)
-
-    def begin(self, round: int) -> None:
-        """Do nothing: only the segments of a deployment end early."""
 
     def probe(self, nodes: Collection[int]) -> list[Unreachable]:
         """Return an empty list: there is no connection that could fail."""

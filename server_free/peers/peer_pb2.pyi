@@ -61,7 +61,7 @@ class Header(_message.Message):
     def __init__(self, nbytes: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[Tensor, _Mapping]]] = ..., chunk_bytes: _Optional[int] = ..., crc32: _Optional[_Iterable[int]] = ..., metadata: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
-    __slots__ = ("protocol", "training", "id", "requester", "segment", "silence_s", "run", "nonce", "token", "challenge", "oldest", "members_version", "room", "first")
+    __slots__ = ("protocol", "training", "id", "requester", "segment", "silence_s", "run", "nonce", "token", "challenge", "oldest", "members_version", "room")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     TRAINING_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
@@ -75,7 +75,6 @@ class FetchRequest(_message.Message):
     OLDEST_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_VERSION_FIELD_NUMBER: _ClassVar[int]
     ROOM_FIELD_NUMBER: _ClassVar[int]
-    FIRST_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     training: str
     id: ModelId
@@ -89,8 +88,7 @@ class FetchRequest(_message.Message):
     oldest: int
     members_version: int
     room: int
-    first: int
-    def __init__(self, protocol: _Optional[int] = ..., training: _Optional[str] = ..., id: _Optional[_Union[ModelId, _Mapping]] = ..., requester: _Optional[int] = ..., segment: _Optional[str] = ..., silence_s: _Optional[float] = ..., run: _Optional[bytes] = ..., nonce: _Optional[bytes] = ..., token: _Optional[bytes] = ..., challenge: _Optional[bytes] = ..., oldest: _Optional[int] = ..., members_version: _Optional[int] = ..., room: _Optional[int] = ..., first: _Optional[int] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., training: _Optional[str] = ..., id: _Optional[_Union[ModelId, _Mapping]] = ..., requester: _Optional[int] = ..., segment: _Optional[str] = ..., silence_s: _Optional[float] = ..., run: _Optional[bytes] = ..., nonce: _Optional[bytes] = ..., token: _Optional[bytes] = ..., challenge: _Optional[bytes] = ..., oldest: _Optional[int] = ..., members_version: _Optional[int] = ..., room: _Optional[int] = ...) -> None: ...
 
 class ProbeRequest(_message.Message):
     __slots__ = ("protocol", "training", "requester", "holder", "run", "nonce", "token", "address", "members_version")
@@ -131,30 +129,6 @@ class ProbeReply(_message.Message):
     has_same_order: bool
     has_gone_on: bool
     def __init__(self, version: _Optional[str] = ..., protocol: _Optional[int] = ..., known: bool = ..., kind: _Optional[str] = ..., reason: _Optional[str] = ..., has_same_order: bool = ..., has_gone_on: bool = ...) -> None: ...
-
-class StopRequest(_message.Message):
-    __slots__ = ("training", "segment", "node", "hold_s", "last", "signature")
-    TRAINING_FIELD_NUMBER: _ClassVar[int]
-    SEGMENT_FIELD_NUMBER: _ClassVar[int]
-    NODE_FIELD_NUMBER: _ClassVar[int]
-    HOLD_S_FIELD_NUMBER: _ClassVar[int]
-    LAST_FIELD_NUMBER: _ClassVar[int]
-    SIGNATURE_FIELD_NUMBER: _ClassVar[int]
-    training: str
-    segment: str
-    node: int
-    hold_s: float
-    last: int
-    signature: bytes
-    def __init__(self, training: _Optional[str] = ..., segment: _Optional[str] = ..., node: _Optional[int] = ..., hold_s: _Optional[float] = ..., last: _Optional[int] = ..., signature: _Optional[bytes] = ...) -> None: ...
-
-class StopReply(_message.Message):
-    __slots__ = ("begun", "at_work")
-    BEGUN_FIELD_NUMBER: _ClassVar[int]
-    AT_WORK_FIELD_NUMBER: _ClassVar[int]
-    begun: int
-    at_work: bool
-    def __init__(self, begun: _Optional[int] = ..., at_work: bool = ...) -> None: ...
 
 class Envelope(_message.Message):
     __slots__ = ("call", "visit", "sealed", "notice")
@@ -298,7 +272,7 @@ class DescribeReply(_message.Message):
     def __init__(self, address: _Optional[str] = ..., version: _Optional[str] = ..., protocol: _Optional[int] = ..., tls: bool = ..., certfile: _Optional[str] = ..., keyfile: _Optional[str] = ..., ca_certfile: _Optional[str] = ..., save_models: _Optional[str] = ..., failed_writes: _Optional[int] = ..., certificate: _Optional[str] = ..., closed: bool = ..., direct: bool = ..., has_store: bool = ..., max_bytes: _Optional[int] = ..., authority: _Optional[str] = ...) -> None: ...
 
 class OpenRequest(_message.Message):
-    __slots__ = ("training", "key", "addresses", "segment", "final", "resumed", "run_no", "checkpoint", "num_slots", "tickets", "members", "adopted")
+    __slots__ = ("training", "key", "addresses", "segment", "final", "resumed", "run_no", "checkpoint", "num_slots", "tickets", "members", "kept_round")
     TRAINING_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
@@ -310,7 +284,7 @@ class OpenRequest(_message.Message):
     NUM_SLOTS_FIELD_NUMBER: _ClassVar[int]
     TICKETS_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
-    ADOPTED_FIELD_NUMBER: _ClassVar[int]
+    KEPT_ROUND_FIELD_NUMBER: _ClassVar[int]
     training: str
     key: bytes
     addresses: _containers.RepeatedScalarFieldContainer[str]
@@ -322,20 +296,18 @@ class OpenRequest(_message.Message):
     num_slots: int
     tickets: _containers.RepeatedScalarFieldContainer[bytes]
     members: Membership
-    adopted: int
-    def __init__(self, training: _Optional[str] = ..., key: _Optional[bytes] = ..., addresses: _Optional[_Iterable[str]] = ..., segment: _Optional[str] = ..., final: bool = ..., resumed: _Optional[int] = ..., run_no: _Optional[int] = ..., checkpoint: _Optional[int] = ..., num_slots: _Optional[int] = ..., tickets: _Optional[_Iterable[bytes]] = ..., members: _Optional[_Union[Membership, _Mapping]] = ..., adopted: _Optional[int] = ...) -> None: ...
+    kept_round: int
+    def __init__(self, training: _Optional[str] = ..., key: _Optional[bytes] = ..., addresses: _Optional[_Iterable[str]] = ..., segment: _Optional[str] = ..., final: bool = ..., resumed: _Optional[int] = ..., run_no: _Optional[int] = ..., checkpoint: _Optional[int] = ..., num_slots: _Optional[int] = ..., tickets: _Optional[_Iterable[bytes]] = ..., members: _Optional[_Union[Membership, _Mapping]] = ..., kept_round: _Optional[int] = ...) -> None: ...
 
 class Membership(_message.Message):
-    __slots__ = ("version", "certificates", "removed", "server")
+    __slots__ = ("version", "certificates", "removed")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATES_FIELD_NUMBER: _ClassVar[int]
     REMOVED_FIELD_NUMBER: _ClassVar[int]
-    SERVER_FIELD_NUMBER: _ClassVar[int]
     version: int
     certificates: _containers.RepeatedScalarFieldContainer[str]
     removed: _containers.RepeatedScalarFieldContainer[int]
-    server: str
-    def __init__(self, version: _Optional[int] = ..., certificates: _Optional[_Iterable[str]] = ..., removed: _Optional[_Iterable[int]] = ..., server: _Optional[str] = ...) -> None: ...
+    def __init__(self, version: _Optional[int] = ..., certificates: _Optional[_Iterable[str]] = ..., removed: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class DiagnoseRequest(_message.Message):
     __slots__ = ("training", "node", "within_s", "tickets", "direct")
@@ -408,24 +380,6 @@ class WaitReply(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
-class BeginRequest(_message.Message):
-    __slots__ = ("training", "segment", "node", "round")
-    TRAINING_FIELD_NUMBER: _ClassVar[int]
-    SEGMENT_FIELD_NUMBER: _ClassVar[int]
-    NODE_FIELD_NUMBER: _ClassVar[int]
-    ROUND_FIELD_NUMBER: _ClassVar[int]
-    training: str
-    segment: str
-    node: int
-    round: int
-    def __init__(self, training: _Optional[str] = ..., segment: _Optional[str] = ..., node: _Optional[int] = ..., round: _Optional[int] = ...) -> None: ...
-
-class BeginReply(_message.Message):
-    __slots__ = ("last",)
-    LAST_FIELD_NUMBER: _ClassVar[int]
-    last: int
-    def __init__(self, last: _Optional[int] = ...) -> None: ...
-
 class PublishHeader(_message.Message):
     __slots__ = ("training", "id", "readers", "header", "keep", "run", "replaces")
     TRAINING_FIELD_NUMBER: _ClassVar[int]
@@ -461,28 +415,24 @@ class PublishFrame(_message.Message):
     def __init__(self, header: _Optional[_Union[PublishHeader, _Mapping]] = ..., checksums: _Optional[_Union[Checksums, _Mapping]] = ...) -> None: ...
 
 class Publications(_message.Message):
-    __slots__ = ("headers", "checksums", "open_files", "begin")
+    __slots__ = ("headers", "checksums", "open_files")
     HEADERS_FIELD_NUMBER: _ClassVar[int]
     CHECKSUMS_FIELD_NUMBER: _ClassVar[int]
     OPEN_FILES_FIELD_NUMBER: _ClassVar[int]
-    BEGIN_FIELD_NUMBER: _ClassVar[int]
     headers: _containers.RepeatedCompositeFieldContainer[PublishHeader]
     checksums: _containers.RepeatedCompositeFieldContainer[Checksums]
     open_files: _containers.RepeatedScalarFieldContainer[str]
-    begin: BeginRequest
-    def __init__(self, headers: _Optional[_Iterable[_Union[PublishHeader, _Mapping]]] = ..., checksums: _Optional[_Iterable[_Union[Checksums, _Mapping]]] = ..., open_files: _Optional[_Iterable[str]] = ..., begin: _Optional[_Union[BeginRequest, _Mapping]] = ...) -> None: ...
+    def __init__(self, headers: _Optional[_Iterable[_Union[PublishHeader, _Mapping]]] = ..., checksums: _Optional[_Iterable[_Union[Checksums, _Mapping]]] = ..., open_files: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PublishReply(_message.Message):
-    __slots__ = ("paths", "begun", "offsets", "mean")
+    __slots__ = ("paths", "offsets", "mean")
     PATHS_FIELD_NUMBER: _ClassVar[int]
-    BEGUN_FIELD_NUMBER: _ClassVar[int]
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     MEAN_FIELD_NUMBER: _ClassVar[int]
     paths: _containers.RepeatedScalarFieldContainer[str]
-    begun: BeginReply
     offsets: _containers.RepeatedScalarFieldContainer[int]
     mean: str
-    def __init__(self, paths: _Optional[_Iterable[str]] = ..., begun: _Optional[_Union[BeginReply, _Mapping]] = ..., offsets: _Optional[_Iterable[int]] = ..., mean: _Optional[str] = ...) -> None: ...
+    def __init__(self, paths: _Optional[_Iterable[str]] = ..., offsets: _Optional[_Iterable[int]] = ..., mean: _Optional[str] = ...) -> None: ...
 
 class ReportMissingRequest(_message.Message):
     __slots__ = ("training", "segment", "missing", "found", "run")

@@ -49,11 +49,6 @@ class PeerStub(object):
                 request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.ProbeRequest.SerializeToString,
                 response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.ProbeReply.FromString,
                 _registered_method=True)
-        self.Stop = channel.unary_unary(
-                '/flwr_gossip.peers.Peer/Stop',
-                request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.StopRequest.SerializeToString,
-                response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.StopReply.FromString,
-                _registered_method=True)
 
 
 class PeerServicer(object):
@@ -82,13 +77,6 @@ class PeerServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Stop(self, request, context):
-        """Ends a segment early. Only the ServerApp can sign such an order.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
 
 def add_PeerServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -106,11 +94,6 @@ def add_PeerServicer_to_server(servicer, server):
                     servicer.Probe,
                     request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.ProbeRequest.FromString,
                     response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.ProbeReply.SerializeToString,
-            ),
-            'Stop': grpc.unary_unary_rpc_method_handler(
-                    servicer.Stop,
-                    request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.StopRequest.FromString,
-                    response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.StopReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -245,11 +228,6 @@ class LocalPeerStub(object):
                 request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.WaitRequest.SerializeToString,
                 response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.WaitReply.FromString,
                 _registered_method=True)
-        self.Begin = channel.unary_unary(
-                '/flwr_gossip.peers.LocalPeer/Begin',
-                request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.BeginRequest.SerializeToString,
-                response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.BeginReply.FromString,
-                _registered_method=True)
         self.Publish = channel.stream_unary(
                 '/flwr_gossip.peers.LocalPeer/Publish',
                 request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.PublishFrame.SerializeToString,
@@ -296,14 +274,6 @@ class LocalPeerServicer(object):
 
     def Wait(self, request, context):
         """Tells the peer that the client waits for models of other nodes, or has stopped waiting.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Begin(self, request, context):
-        """The client asks before it trains a round. The answer waits while the ServerApp holds it.
-        A publication can ask instead, see Publications.begin.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -361,11 +331,6 @@ def add_LocalPeerServicer_to_server(servicer, server):
                     servicer.Wait,
                     request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.WaitRequest.FromString,
                     response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.WaitReply.SerializeToString,
-            ),
-            'Begin': grpc.unary_unary_rpc_method_handler(
-                    servicer.Begin,
-                    request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.BeginRequest.FromString,
-                    response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.BeginReply.SerializeToString,
             ),
             'Publish': grpc.stream_unary_rpc_method_handler(
                     servicer.Publish,

@@ -18,7 +18,7 @@ from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.reachability import RelayAccess
 from flwr_gossip.server_free.sites.membership import NO_MEMBERS, Membership
 
-WIRE_VERSION = 20
+WIRE_VERSION = 21
 """Version of the protocol between peers; peers with different versions refuse each other."""
 KEY_BYTES = 32
 MAX_TENSORS = 1 << 17
@@ -32,8 +32,6 @@ MAX_REASON = 300
 """The maximum length of a reason from another machine, since it is forwarded and logged."""
 MAX_NAMED = 256
 """The maximum number of missing nodes in a heartbeat. Readers detect any others themselves."""
-MAX_HOLD_S = 30.0
-"""The longest time for which the ServerApp can keep a client from beginning a round."""
 FAILED = "failed"
 """The ``Missing.kind`` for a failed local update, and the metadata key that announces it."""
 
@@ -208,12 +206,14 @@ class RunContext:
         memory for other trainings.
     resumed : int (default: 0)
         The round after which this run resumes an earlier run's training. The earlier run's models
-        of later rounds are dropped, unless ``adopted`` covers them.
-    adopted : int (default: 0)
-        The last round after ``resumed`` whose models this run may reuse from the earlier run.
+        of later rounds are dropped, unless ``kept_round`` covers them.
+    kept_round : int (default: 0)
+        The last round after ``resumed`` whose models stay, since they may be masked means.
     run_no : int (default: 0)
         How many runs this training had before this one. It is a fencing token: peers refuse a run
         if they know a later one.
+    first_run_no : int (default: -1)
+        The ``run_no`` with which this ServerApp began, if known. Each rollback takes another one.
     cut : Mapping[int, str] (default: none)
         Node -> reason: the disconnected nodes. This client does not fetch from them, since one of
         the two nodes cannot reach the other's peer. They are never reported to others.
@@ -256,7 +256,8 @@ class RunContext:
     members: Membership = NO_MEMBERS
     relays: RelayAccess | None = None
     readers: frozenset[int] = frozenset()
-    adopted: int = 0
+    kept_round: int = 0
+    first_run_no: int = -1
 
     def __post_init__(self) -> None:
         if not self.training:
@@ -525,10 +526,6 @@ Answer = Ready | NotReady | NotComing
 
 class Unregistered(PeerError):
     """The peer does not know the training, for example after a restart."""
-
-
-class SegmentEnded(Exception):
-    """The ServerApp has ended the segment before the round that a client is about to train."""
 
 
 class LeftBehind(PeerError):

@@ -173,7 +173,6 @@ def fetch_request(
         challenge=challenge,
         oldest=oldest,
         room=room,
-        first=context.first,
         members_version=context.members.version,
     )
 

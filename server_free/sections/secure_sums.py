@@ -81,6 +81,16 @@ class Secure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """True if the members find out whether their numbers of examples differ much."""
 
 
+class RepeatedSums(msgspec.Struct, frozen=True):
+    """The masked rounds up to ``last``, which ``nodes`` have summed before a resume.
+
+    A second sum without one of these would reveal that node's update.
+    """
+
+    last: int
+    nodes: frozenset[int]
+
+
 class Masks(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The options of a run that masks its updates, but trusts the coordinator: the default."""
 
@@ -90,6 +100,11 @@ class Masks(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The precision of a node's update, if it is compressed."""
     is_simulated: bool = False
     """True if the nodes share one peer, and so add up the same integers without masks."""
+    repeated: RepeatedSums | None = None
+
+    def bound_to(self, round: int) -> frozenset[int] | None:
+        """Return the nodes that the sum of ``round`` must have, if it is repeated."""
+        return self.repeated.nodes if self.repeated and round <= self.repeated.last else None
 
 
 class Unsummed(msgspec.Struct, frozen=True):

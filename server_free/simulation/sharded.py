@@ -111,11 +111,9 @@ class ShardMailbox(Mailbox):
         leaving, self._leaving = self._leaving, {}
         return leaving
 
-    def get(
-        self, training: str, key: bytes, id: ModelId, reader: int, segment: str, first: int = 0
-    ) -> Answer:
+    def get(self, training: str, key: bytes, id: ModelId, reader: int, segment: str) -> Answer:
         """Return a model of any shard, or why it is not here."""
-        answer = super().get(training, key, id, reader, segment, first)
+        answer = super().get(training, key, id, reader, segment)
         if isinstance(answer, Ready) or id.node < 0 or id.node in self._nodes:
             return answer
         if (training, id) not in self._arrived:

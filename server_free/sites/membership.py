@@ -17,14 +17,11 @@ class Membership:
         The self-signed certificate of each node's peer, in PEM; empty if the run uses none.
     removed : frozenset[int] (default: none)
         The nodes that peers no longer serve.
-    server : str (default: "")
-        The ServerApp's self-signed certificate, in a deployment. Its key may end a segment early.
     """
 
     version: int = 0
     certificates: tuple[str, ...] = ()
     removed: frozenset[int] = frozenset()
-    server: str = ""
 
     def certificate_of(self, node: int) -> str:
         """Return the self-signed certificate of ``node``, or "" if it has none."""

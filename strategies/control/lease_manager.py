@@ -59,8 +59,6 @@ class LeaseManager:
         Callbacks that return whether the user has asked to stop a run.
     round_s : float
         The seconds of a recent round, which new leases tell their clients.
-    ends_work : bool
-        Whether the end of the connections tells busy sites that their run is over.
     """
 
     def __init__(self, below: Channel, connections: OrderConnections, config: LeaseConfig) -> None:
@@ -68,7 +66,6 @@ class LeaseManager:
         self.flower = FlowerChannel(below, self.step)
         self.stops: list[Callable[[], bool]] = []
         self.round_s = 0.0
-        self.ends_work = False
         self._connections = connections
         self._config = config
         # Not the global generator: the project's strategy uses it, and runs may share a seed.
@@ -132,7 +129,7 @@ class LeaseManager:
         self._is_stopped = True
         self._urgent.set()
         self._connections.wake()
-        self._connections.close(self.ends_work)
+        self._connections.close()
         for thread in self._threads:
             if thread is not threading.current_thread():
                 thread.join(timeout_s)

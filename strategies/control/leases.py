@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 import socket
-import sys
 import time
 from collections.abc import Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -77,7 +76,6 @@ class Leases(Channel):
             identity, tokens, config.call_s, max_bytes=machine_bytes() // 4
         )
         self._manager = LeaseManager(below, connections, config)
-        self._stop = current_stop()
         super().__init__(below.grid, self._manager.flower)
         self.step = self._manager.step
         self.stops = self._manager.stops
@@ -245,10 +243,6 @@ class Leases(Channel):
         self._manager.stop(_END_S)
 
     def _end_without(self, message_ids: Collection[str]) -> None:
-        # If an error or SIGTERM is ending the ServerApp, and nobody has asked for a stop, busy
-        # sites train on: the coordinator may be restarting, and a resumed run uses their rounds.
-        is_stopped = self._stop.is_aborted or self._stop.is_requested()
-        self._manager.ends_work = is_stopped or sys.exception() is None
         self.forget(message_ids)
         with self.step() as control:
             control.end()

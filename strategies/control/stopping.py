@@ -3,7 +3,7 @@
 The requests are Ctrl-C, SIGTERM and SIGHUP if the clients run in this process, the files ``stop``
 and ``abort`` that the commands write, and ``flwr stop`` (see :mod:`.flower_stop`).
 
-**The first request** ends the run after the rounds in progress, with its model: the loop polls
+**The first request** ends the run after the order in progress, with its model: the loop polls
 :meth:`Stop.is_requested`. A run that is still *starting* has nothing to keep, so it raises
 ``RunStopped``, or is aborted if it hangs. Project code that waits for nodes is unwound by
 :class:`Interrupted`. A thread reports whom the run is waiting for.
@@ -16,12 +16,6 @@ sites idle, the ServerApp fetches the model and frees them. Code in the middle o
 no model yet, keeps them for two minutes. Any code that has not returned by then *hangs*, and is
 interrupted by a signal, so that the run ends with the fetched model. If the code ignores that, the
 run is aborted.
-
-To end a running segment early, the ServerApp calls the peers, directly or through the relay. It
-briefly holds the clients, asks for their progress, and ends the segment with the first round that
-nobody has begun. If a peer does not answer within 30 seconds, the log says so and the segment runs
-to its end. A node that loses its connection during these calls may miss the new end, and then
-counts as failed.
 """
 
 from __future__ import annotations
@@ -61,8 +55,8 @@ _IGNORED_S = 15.0
 """Seconds until a run is aborted whose code goes on hanging despite the interruption."""
 _BYTES_PER_S = 20e6
 """Extends these times for a large model, since this package's own work on it looks the same."""
-_SHORTEN_S = 15.0
-"""Seconds after ``flwr stop`` in which a run without leases tells the peers to end their rounds."""
+_WITHOUT_LEASES_S = 15.0
+"""Seconds after ``flwr stop`` until a run without leases is aborted: no reply can reach it."""
 _LONGEST_S = 7200.0
 """Seconds after ``flwr stop`` until any other run is aborted: two rounds of the default timeout."""
 _AFTERWARDS_S = 120.0
@@ -139,7 +133,7 @@ class Stop:
         """Note that the SuperLink has ended the run, which counts as a request."""
         if self._run and not self.is_revoked:
             self._abort_at = time.monotonic() + (
-                _LONGEST_S if self._run.has_leases() else _SHORTEN_S
+                _LONGEST_S if self._run.has_leases() else _WITHOUT_LEASES_S
             )
             log(WARNING, "Flower has stopped the run. It ends after the rounds in progress.")
         self.is_revoked = True

@@ -6,7 +6,7 @@ The run then waits again only after it has regained the minimum. It does not wai
 put the minimum out of reach.
 
 Rounds that were ordered before a node's loss was noticed are still trained, and a warning names
-them. These are only a few if the ServerApp can end the segment early.
+them.
 """
 
 from __future__ import annotations
@@ -52,24 +52,25 @@ class Minimum:
     """Waits for the minimum of nodes in one run, and warns while the run has fewer."""
 
     run: TrainingRun
+    save_models: Callable[[], None]
+    """Called before a real or simulated wait, during which the remaining nodes may leave."""
+    is_stopped: Callable[[], bool]
     _has_waited: bool = field(init=False)
     _announced: int | None = None  # the number of nodes in the latest warning
 
     def __post_init__(self) -> None:
         self._has_waited = self._is_short()  # a resumed run has already waited for its nodes
         self._warn_if_short()
+        self.run.runtime.time.before_waiting(self.save_models)
 
-    def await_nodes(self, save_models: Callable[[], None], is_stopped: Callable[[], bool]) -> bool:
-        """Wait if there are too few nodes; return False if the user has stopped the run meanwhile.
-
-        The remaining nodes may leave during the wait, so ``save_models`` is called before it.
-        """
+    def await_nodes(self) -> bool:
+        """Wait if there are too few nodes; return False if the user stops the run meanwhile."""
         run = self.run
         if self._can_grow() and self._is_short() and not self._has_waited:
-            save_models()
-            self._wait(is_stopped)
+            self.save_models()
+            self._wait()
             # At its very beginning, the run has no model to end with; its first order raises.
-            if is_stopped() and run.state.last > run.spec.resumed:
+            if self.is_stopped() and run.state.last > run.spec.resumed:
                 return False
         self._has_waited = self._is_short()
         self._warn_if_short()
@@ -94,7 +95,7 @@ class Minimum:
             rounds, nodes = rounds_text(since, answers.last), node_list(node for _, node in losses)
             log(WARNING, _ORDERED_BEFORE, rounds, run.spec.min_nodes, nodes)
 
-    def _wait(self, is_stopped: Callable[[], bool]) -> None:
+    def _wait(self) -> None:
         run, present, minimum = self.run, self._present(), self.run.spec.min_nodes
         round, timeout_s = run.state.last + 1, run.spec.settings.join_timeout
         absent = node_list(set(range(len(run.roster.members))) - present)
@@ -102,10 +103,12 @@ class Minimum:
         pause = Event.now("pause", round, present, f"the strategy's minimum is {minimum} nodes")
         run.apply(NewEvents((pause,)))
         started_at, stopwatch, waiting = time.monotonic(), Stopwatch(run.roster.grid), WaitLog()
-        while stopwatch.now() - started_at < timeout_s and self._can_grow() and not is_stopped():
+        while (
+            stopwatch.now() - started_at < timeout_s and self._can_grow() and not self.is_stopped()
+        ):
             run.runtime.keep_leases()
             run.record_outages()
-            if not run.follow_outage() and run.planner.arrivals.has_changes():
+            if not run.follow_outage() and run.planner.arrivals.watch():
                 readmit(run)
             if not self._is_short():
                 waited_s = time.monotonic() - started_at

@@ -41,16 +41,14 @@ def saving_private_layers(run: TrainingRun, run_folder: Path | None) -> Iterator
 
 
 @contextmanager
-def errors_after_segment(
-    run: TrainingRun, is_stop_requested: Callable[[], bool], add_rounds: AddRounds
-) -> Iterator[tuple[Callable[[], bool], AddRounds]]:
-    """Yield these functions so that an error in ``add_rounds`` ends the segment as a stop does.
+def errors_after_segment(run: TrainingRun, add_rounds: AddRounds) -> Iterator[AddRounds]:
+    """Yield ``add_rounds`` so that its error lets the segment end first, if that is needed.
 
     The error is raised after the block. Concurrent nodes could not save their private layers in the
     middle of a segment, where the user's ``on_round`` and metric functions run.
     """
     if not _is_needed(run):
-        yield is_stop_requested, add_rounds
+        yield add_rounds
         return
     errors: list[Exception] = []
 
@@ -62,7 +60,7 @@ def errors_after_segment(
             errors.append(error)
 
     try:
-        yield lambda: bool(errors) or is_stop_requested(), add_until_error
+        yield add_until_error
     except Exception:
         if not errors:  # else the first error is the one to report
             raise

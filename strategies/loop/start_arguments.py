@@ -112,11 +112,11 @@ class Resuming:
         """Return the result of the earlier run if that run is complete, else None."""
         return None
 
-    def roster(self, grid: Grid, settings: Settings, timeout_s: float) -> Roster | None:
+    def roster(self, grid: Grid, settings: Settings) -> Roster | None:
         """Wait for the nodes of the earlier run, if there is one."""
         return None
 
-    def continued(self, spec: RunSpec, num_rounds: int) -> RunSpec:
+    def continued(self, spec: RunSpec) -> RunSpec:
         """Return ``spec``, adapted to continue the earlier run."""
         return spec
 
@@ -200,7 +200,7 @@ class StartArguments:
 
     def roster(self, grid: Grid, settings: Settings, min_nodes: int = 0) -> Roster:
         """Wait for the nodes to join, by default for at least ``min_nodes``; return the roster."""
-        if restored := self.resuming.roster(grid, settings, self.timeout_s):
+        if restored := self.resuming.roster(grid, settings):
             return restored
         lease_known_nodes(grid, settings, self.timeout_s)
         default_count = SMALLEST_GROUP if settings.secure else 0

@@ -30,7 +30,7 @@ from flwr_gossip.server_free.topologies.live import is_given_sequence
 from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.planning.mean_model import is_shared
 from flwr_gossip.strategies.planning.resting import PlannedWeights, drop_vacant_slots, rows_around
-from flwr_gossip.strategies.values.outcome import NodeChange
+from flwr_gossip.strategies.values.outcome import NodeChange, ProgressChange
 
 from .training_run import TrainingRun
 
@@ -59,6 +59,11 @@ class Steering:
     weigh_equally: Callable[[], bool]
     """Switches from the default weights to equal ones; returns False if the user chose them."""
     _warned: set[str] = field(default_factory=set)
+
+    def follow(self, plan: Plan) -> None:
+        """Let the run and its clock go on with a result of :meth:`next_plan`."""
+        self.run.apply(ProgressChange(plan=plan))
+        self.run.apply(*self.run.runtime.time.follow(plan, self.run.state.last + 1))
 
     def next_plan(self) -> Plan:
         """Return the plan with the next round as the user wants it, or raise ``PlanError``."""

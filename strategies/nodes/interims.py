@@ -14,7 +14,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from flwr.app import Message
@@ -27,7 +27,6 @@ from flwr_gossip.server_free.messages import RECORD, read
 from flwr_gossip.server_free.messages.reports import PauseReport, Report
 from flwr_gossip.server_free.messages.requests import WorkRequest
 from flwr_gossip.server_free.plans import Plan
-from flwr_gossip.server_free.sections.secure_sums import SumReport
 from flwr_gossip.server_free.support.names import node_name
 
 from .replies import AllowedKeys, ByRound, Reported, allowed_keys_of, read_reply, records_by_round
@@ -51,12 +50,6 @@ class EndedRounds:
     """Node -> its latest interim reply."""
     bytes_fetched: dict[int, int]
     """Round -> the total in this segment up to that round. Some nodes may be further on."""
-    model_bytes: int = 0
-    """The size of the largest model that a node has published in this segment."""
-    sums: Mapping[int, Mapping[int, SumReport]] = field(default_factory=dict)
-    """Round -> node -> its report on the secure sum."""
-    missed: frozenset[int] = frozenset()
-    """The holders of the models that were missing in this segment so far."""
 
 
 class Interims:
@@ -83,7 +76,6 @@ class Interims:
         self._progress_at = self._started_at
         self._pauses: dict[int, PauseState] = {}
         self._paused_at = math.inf  # start of the first pause since the latest round
-        self._late_from = math.inf  # the time from which a report of a straggler is trusted
         # Node -> its latest round, for the nodes whose later rounds may still count.
         self._reached = dict.fromkeys(requests, self._last_ended)
         # The same for all nodes that report their rounds, even after their replies.
@@ -95,27 +87,14 @@ class Interims:
         self._bytes: dict[int, int] = {}  # node -> bytes fetched, as of its latest report
         self._round_bytes: Counter[int] = Counter()  # for rounds that `take` has yet to return
         self._taken_bytes = 0
-        self._model_bytes = 0
-        self._missed: set[int] = set()
         self._trained: ByRound = {}
         self._evaluated: ByRound = {}
         self._sketches: dict[int, dict[int, NDArray[Any]]] = {}
-        self._sums: dict[int, dict[int, SumReport]] = {}
 
     @property
     def has_begun(self) -> bool:
         """True once a node has reported a round."""
         return bool(self._replies)
-
-    @property
-    def has_late_node(self) -> bool:
-        """True if a node has given up on a straggler that was still training.
-
-        That can end the segment. It stays False until the order has lasted as long as a node waits
-        for a model: ``ceiling_s``, a quarter of the timeout. So a member that lies can end at most
-        one segment in that time.
-        """
-        return time.monotonic() >= self._late_from
 
     @property
     def pauses(self) -> Mapping[int, PauseState]:
@@ -150,17 +129,9 @@ class Interims:
         for round, sketch in reported.sketches.items():
             self._sketches.setdefault(round, {})[node] = sketch
         report = reported.report
-        for round, sum_report in report.secure_sums.items():
-            self._sums.setdefault(round, {})[node] = sum_report
         self._reached[node] = self._reported[node] = report.reached
         self._replies[node] = reply
         self._add_bytes(node, report)
-        # ``published`` has the bytes of the model, then of its private arrays.
-        self._model_bytes = max(self._model_bytes, report.model.published[0])
-        missing = [m for m in reported.missing if m.round >= self._rounds.start]
-        self._missed.update(m.holder for m in missing)
-        if any(m.kind == "late" for m in missing):
-            self._late_from = self._started_at + reported.request.run.options.ceiling_s
         self._note_progress(report.reached)
         return report
 
@@ -170,7 +141,7 @@ class Interims:
         rounds = []
         if report:
             evaluated_in = [round + 1 for round in report.evaluations.evaluated]
-            rounds = [*report.rounds, *report.secure_sums, *evaluated_in]
+            rounds = [*report.rounds, *evaluated_in]
         # If the reply has further rounds, keep the node, so that they do not end without its
         # metrics.
         if max(rounds, default=0) <= self._reached.get(node, 0):
@@ -202,9 +173,6 @@ class Interims:
             sketches=_pop_rounds(self._sketches, model_rounds),
             replies=dict(self._replies),
             bytes_fetched=bytes_fetched,
-            model_bytes=self._model_bytes,
-            sums=_pop_rounds(self._sums, rounds),
-            missed=frozenset(self._missed),
         )
 
     def last_seen_at(self, nodes: Collection[int]) -> dict[int, float]:
@@ -270,7 +238,7 @@ class Interims:
         reported = read_reply(request, reply.content, self._allowed[node])
         report = reported.report
         turns = range(previous_round + 1, min(report.reached + 1, request.last))
-        rounds = [*report.rounds, *(t for t in report.secure_sums if t not in report.rounds)]
+        rounds = report.rounds
         if report.reached not in turns or not all(round in turns for round in rounds):
             raise PlanError(
                 f"{node_name(node)} reports rounds {rounds!r:.100} up to {report.reached}, but "

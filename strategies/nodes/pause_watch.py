@@ -39,13 +39,6 @@ class PauseWatch:
     _paused_at: float = 0.0
     _key: object = field(default_factory=object)
 
-    @property
-    def is_calm(self) -> bool:
-        """True if no node is paused, and the ServerApp is in contact with all live nodes."""
-        with self.leases.step() as control:
-            unheard = map(self.roster.node_of, control.detector.unheard())
-        return not self._events and self.roster.live.isdisjoint(unheard)
-
     def poll(self, underway: Underway) -> list[Event]:
         """Act on the current pauses, and return the events that have begun or ended."""
         roster, request = self.roster, underway.requests[0]
@@ -58,7 +51,7 @@ class PauseWatch:
             awaited=underway.awaited,
             pauses=underway.pauses,
             silence_s=request.run.options.silence_s,
-            is_standing=isinstance(request, SegmentRequest) and request.last > request.first,
+            has_more_rounds=isinstance(request, SegmentRequest) and request.last > request.first,
             has_turns=self.has_turns,
         )
         with self.leases.step() as control:

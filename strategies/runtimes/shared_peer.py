@@ -81,9 +81,7 @@ class SharedPeer(Runtime):
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
         """Register the run with the peer, and give it the initial model."""
         self._open(spec)
-        scheduler = SegmentScheduler.of(
-            plan, spec.timeout_s, spec.resumed, is_masked=spec.is_masked
-        )
+        scheduler = SegmentScheduler.of(spec, plan)
         self._traffic = self._new_traffic(spec, scheduler)
         if self._sums:
             log(INFO, _WITHOUT_MASKS)

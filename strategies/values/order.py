@@ -15,7 +15,7 @@ import msgspec
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from msgspec.structs import replace
 
-from flwr_gossip.server_free.messages import MeanParts, MeanTeam, Sharing
+from flwr_gossip.server_free.messages import MeanParts, MeanTeam
 from flwr_gossip.server_free.sections.early_cutoff import EarlyCutoff
 from flwr_gossip.server_free.sections.model_orders import ModelOrder
 
@@ -26,8 +26,6 @@ class Policy:
 
     length: int | None = None
     """Rounds of a segment; None leaves that to the :class:`.SegmentScheduler`."""
-    stands: bool = False
-    """True if an order may have spare rounds, since the ServerApp can end its segment early."""
     by_round: bool = False
     """True if user code configures each round, so that each round needs a separate order."""
     evaluate_every: int | None = None
@@ -114,23 +112,13 @@ class SegmentOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """The expected wall time until all replies are there; 0 if it is unknown."""
     model: ModelOrder | None = None
     """The model of the training or of the tasks, if the plan does not decide on it."""
-    id: str = ""
-    """If set, the nodes save their rounds under this id, so that a resumed run can reuse them."""
-    contents: str = ""
-    """With an id, a digest of all inputs that determine what the nodes train."""
     live: tuple[int, ...] = ()
-    """With an id, the live nodes of the plan in its rounds."""
-    sharing: Sharing | None = None
-    """With an id, the all-reduce's division of work. A resumed run keeps it to match saved sums."""
+    """In the checkpoint of a deployment, the live nodes of the plan in the order's rounds."""
 
     @staticmethod
     def after(round: int, tasks: dict[int, Task], probed: Collection[int] = ()) -> SegmentOrder:
         """Return an order for tasks after ``round``, without further rounds."""
         return SegmentOrder(first=round + 1, last=round, tasks=tasks, probed=frozenset(probed))
-
-    def segment_in(self, run_no: int) -> str:
-        """Return the name under which the peers know this order in a run; "" without an id."""
-        return f"{self.id}.{run_no}" if self.id else ""
 
     @property
     def has_rounds(self) -> bool:
@@ -159,10 +147,6 @@ class SegmentOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         }
         evaluated = later(self.evaluated)
         return replace(self, first=first, tasks=tasks, evaluated=evaluated, from_stored=False)
-
-    def with_all(self) -> SegmentOrder:
-        """Return the order in which no node sits out."""
-        return replace(self, tasks={n: replace(t, sits_out=False) for n, t in self.tasks.items()})
 
     def only(self, nodes: Collection[int] | None) -> SegmentOrder:
         """Return the order in which only ``nodes`` train, unless that is None.

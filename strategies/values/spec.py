@@ -19,11 +19,11 @@ from flwr_gossip.server_free.arrays.models import Signature, signature
 from flwr_gossip.server_free.compression import Codec, coded_sizes
 from flwr_gossip.server_free.compression.codec import NONE
 from flwr_gossip.server_free.flower_internals import from_record
-from flwr_gossip.server_free.peers.own_keys import make_key
 from flwr_gossip.server_free.sections.secure_sums import (
     UPDATE_BITS,
     Masks,
     OwnAggregation,
+    RepeatedSums,
     Secure,
     SharedNoise,
 )
@@ -91,10 +91,14 @@ class RunSpec:
     """The last round of the earlier run that this one resumes; 0 for a new run."""
     repeated: int = 0
     """The round after which this run has repeated an order, or 0; see :mod:`..loop.unreturned`."""
-    adopted: int = 0
-    """The last round after ``resumed`` that sites may have finished for the earlier run, or 0."""
+    kept_round: int = 0
+    """The last round after ``resumed`` whose models the peers keep from the earlier run, or 0."""
+    repeated_sums: RepeatedSums | None = None
+    """Set if the run repeats masked sums that sites could read before its resume."""
     run_no: int = 0
-    """The number of earlier runs of this training."""
+    """The number of earlier runs of this training; a rollback counts as one."""
+    first_run_no: int = 0
+    """The ``run_no`` with which this ServerApp began."""
     whole_models: bool = False
     """True if the training never exchanges models in parts."""
     one_part_each: bool = False
@@ -134,8 +138,6 @@ class RunSpec:
     """The secret from which clients derive access tokens for models. It is new for every run."""
     signing_key: Ed25519PrivateKey = field(default_factory=Ed25519PrivateKey.generate)
     """Signs the final model."""
-    identity: tuple[bytes, bytes] = field(default_factory=make_key, repr=False)
-    """The key and the certificate with which the ServerApp asks peers to stop."""
 
     @cached_property
     def signature(self) -> Signature:
@@ -210,6 +212,7 @@ class RunSpec:
             first=self.first_masked,
             update_bits=update_bits,
             is_simulated=is_simulated,
+            repeated=self.repeated_sums,
         )
 
     def reshaped(self, reshaped: Reshaped) -> RunSpec:

@@ -183,9 +183,6 @@ def test_each_kind_of_wrong_run_is_a_miss():
     forgetful = misses(made_up(away, forgets=True))
     assert "site 3 had the wrong state in round 7" in forgetful
     assert "from the reference" in forgetful
-    assert "only 0 rounds were trained" in misses(
-        made_up(), replace(CUT, ended=4.4, trains_on=True)
-    )
 
     result, trainings = made_up(away)
     silent = msgspec.structs.replace(result, counted=made_up()[0].counted)

@@ -88,7 +88,7 @@ def send_everything(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def cut_alike(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep the parts of round 1. Others would be added up in another order; see test_cutting."""
-    monkeypatch.setattr("flwr_gossip.strategies.loop.segments.next_cutting", lambda *_: {})
+    monkeypatch.setattr("flwr_gossip.strategies.loop.collecting.next_cutting", lambda *_: {})
 
 
 EXACT = {"topology": "complete", "weighting": "examples"}

@@ -2,7 +2,6 @@
 
 import math
 from concurrent.futures import Future
-from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import MagicMock, Mock
 
@@ -78,7 +77,6 @@ from flwr_gossip.server_free.peers.types import (
     Kind,
     LeftBehind,
     ModelId,
-    SegmentEnded,
     final_id,
 )
 from flwr_gossip.server_free.plans.serialization import PlanContent
@@ -249,20 +247,6 @@ def test_an_error_is_reported_to_the_server_and_to_the_readers(site, monkeypatch
         close.assert_any_call("it has failed")
 
 
-def test_after_a_stop_a_site_waits_for_no_further_model(site, monkeypatch):
-    def begin(link, round):
-        link.context = replace(link.context, last=8)
-
-    monkeypatch.setattr(Link, "begin", begin)
-    assert site.answer(segment()).rounds == [8]
-    assert max(id.round for id in site.shelf.asked) == 7
-
-
-def test_a_stop_during_a_round_is_no_failure(site, monkeypatch):
-    monkeypatch.setattr(Link, "publish", Mock(side_effect=SegmentEnded))
-    assert not site.answer(segment()).failure
-
-
 def test_a_peer_that_goes_down_after_the_work_costs_no_round(site, monkeypatch):
     monkeypatch.setattr("flwr_gossip.clients.session.describe", Mock(side_effect=PeerError("down")))
     assert site.answer(segment()).rounds == [8, 9]
@@ -332,11 +316,7 @@ def test_a_site_that_insists_on_secure_sums_does_not_train_for_another_strategy(
 
 
 def test_an_error_between_two_rounds_does_not_cost_the_finished_ones(site, monkeypatch):
-    def begin(link, round):
-        if round == 9:
-            raise OSError("broken")
-
-    monkeypatch.setattr(Link, "begin", begin)
+    monkeypatch.setattr(Link, "begin_training", Mock(side_effect=[None, OSError("broken")]))
     report = site.answer(segment())
     assert report.rounds == [8] and "broken" in report.failure
 
@@ -453,16 +433,6 @@ def test_without_the_server_a_site_saves_only_the_mean_of_a_majority(site, inbox
     serving._in_work[METADATA.message_id].if_silent()
     assert site.saved() == ([] if fault else [DIGEST])
     assert awaited_path(site.folder, "t", 0).exists()
-
-
-def test_a_stopped_segment_trains_no_further_round_and_has_no_final_model(site, inbox, monkeypatch):
-    def begin(link, round):
-        if round == 9:
-            link.context = replace(link.context, last=8)
-
-    monkeypatch.setattr(Link, "begin", begin)
-    assert not site.answer(segment(save=SAVE)).failure
-    assert (site.trained, serving._in_work[METADATA.message_id].if_silent) == ([8], None)
 
 
 def test_a_site_that_has_not_trained_saves_no_model_by_itself(site, inbox):

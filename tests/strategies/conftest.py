@@ -3,12 +3,11 @@
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from threading import Event
-from typing import Any
 
 import pytest
 
 from flwr_gossip.server_free.peers.server.host import PeerHost
-from flwr_gossip.strategies.runtimes.deployment import Deployment
+from flwr_gossip.strategies.nodes.arrivals import Arrivals
 from support.scripted_nodes import scripted_nodes
 
 
@@ -19,17 +18,17 @@ def nodes():
 
 
 @pytest.fixture
-def shortened(monkeypatch: pytest.MonkeyPatch) -> Event:
-    """Set once the ServerApp has ended a segment early."""
-    event, shorten = Event(), Deployment.shorten
+def node_waits(monkeypatch: pytest.MonkeyPatch) -> Event:
+    """Set once a node is ready to enter, so that the next order will have it."""
+    event, watch = Event(), Arrivals.watch
 
-    def shorten_and_tell(*arguments: Any) -> int | None:
-        try:
-            return shorten(*arguments)
-        finally:
+    def watch_and_tell(arrivals: Arrivals) -> bool:
+        has_changes = watch(arrivals)
+        if has_changes:
             event.set()
+        return has_changes
 
-    monkeypatch.setattr(Deployment, "shorten", shorten_and_tell)
+    monkeypatch.setattr(Arrivals, "watch", watch_and_tell)
     return event
 
 

@@ -20,10 +20,9 @@ A holder is late only if it has *worked* for longer than the ceiling; time in wh
 other nodes does not count. Otherwise one hanging node would make its readers late, then their
 readers, and so on. This way only its direct readers give up, and the others get their models.
 
-Failed waits for a node add up, so it gets these times only once per segment. With leases, that
-segment ends two rounds later, and the node takes part again as soon as it has answered. Without
-leases, the ServerApp gets no reports within a segment, and waits ``timeout`` for each of its
-rounds.
+Failed waits for a node add up, so it gets these times only once per segment. It can take part
+again in the next one. Without leases, the ServerApp gets no reports within a segment, and waits
+``timeout`` for each of its rounds.
 
 An overloaded peer that rejects requests gets as long as a client that has not started, unless its
 client was seen working. A transfer must deliver 1 MiB instead of 256 KiB per ``peer_timeout`` if

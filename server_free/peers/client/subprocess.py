@@ -18,7 +18,6 @@ import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from contextvars import ContextVar
-from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -48,7 +47,6 @@ from flwr_gossip.server_free.peers.types import (
     ModelId,
     PeerInfo,
     RunContext,
-    SegmentEnded,
     Traffic,
 )
 from flwr_gossip.server_free.reachability import Unreachable
@@ -65,19 +63,19 @@ _ARGUMENTS: Mapping[str, Any] = {
     "connect": tuple[str, RunContext, float, float, frozenset[int] | None],
     "publish": tuple[ModelId, list[int], list[ModelId], bool],
     "fetch_each": tuple[list[ModelId], FetchTimeouts, int],
-    "begin": tuple[int],
+    "begin_training": tuple[()],
     "report_missing": tuple[dict[int, str]],
     "probe": tuple[list[int]],
     "close": tuple[str | None],
 }
-_ERRORS = (SegmentEnded, MailboxFull, PeerUnreachable, WireError, ModelError, PeerError)
+_ERRORS = (MailboxFull, PeerUnreachable, WireError, ModelError, PeerError)
 """The errors that are re-raised with their class in the parent; others become ``PeerError``."""
 
 
 class _Reply(msgspec.Struct):
     """The result of a call, or one answer of a fetch, and the state of the client after it."""
 
-    state: tuple[int, PeerInfo, Traffic, dict[int, str]] | None = None
+    state: tuple[PeerInfo, Traffic, dict[int, str]] | None = None
     result: Missing | list[Unreachable] | None = None
     error: tuple[int, str] | None = None
     pause: tuple[PauseState | None] | None = None
@@ -178,9 +176,9 @@ class PeerClientProcess(PeerClient):
         """Fetch all ``wants`` concurrently and yield the answers in their order."""
         return self._results("fetch_each", (wants, timeouts, oldest), len(wants))
 
-    def begin(self, round: int) -> None:
-        """Announce a round to the local peer."""
-        self._call("begin", round)
+    def begin_training(self) -> None:
+        """Empty the cache of published messages."""
+        self._call("begin_training")
 
     def report_missing(self, missing: Mapping[int, str]) -> None:
         """Report missing nodes to the local peer."""
@@ -276,8 +274,7 @@ class PeerClientProcess(PeerClient):
         with self._lock:
             self._num_unanswered -= 1
         if reply.state:
-            last, self.info, self._traffic, self._missing = reply.state
-            self.context = replace(self.context, last=min(last, self.context.last))
+            self.info, self._traffic, self._missing = reply.state
         if reply.error:
             raise _ERRORS[reply.error[0]](reply.error[1])
         return reply.result if model is None else model
@@ -350,12 +347,7 @@ class _Child:
             try:
                 for result in self._results(sock):
                     client = self.client
-                    state = (
-                        client.context.last,
-                        client.info,
-                        client.traffic,
-                        dict(client.known_missing),
-                    )
+                    state = client.info, client.traffic, dict(client.known_missing)
                     if isinstance(result, Mapping):
                         _send(sock, _Reply(state), result)
                     else:

@@ -172,16 +172,12 @@ class OrderConnections:
                 del self._stripes[stripe]
                 stripe.end()
 
-    def close(self, ends_work: bool = True) -> None:
-        """End all connections; further calls do nothing.
-
-        Without ``ends_work``, the clients see only a hang-up, as after a crash, and train on.
-        """
+    def close(self) -> None:
+        """End all connections; further calls do nothing."""
         if self._loop.is_closed:  # also in a forked child
             return
-        if ends_work:
-            for node in list(self._current):
-                self.end(node)
+        for node in list(self._current):
+            self.end(node)
         with self._changed:
             self._changed.wait_for(lambda: all(c.problem for c in self._unfinished), FAREWELL_S)
         self._loop.close(self._disconnect)

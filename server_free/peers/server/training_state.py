@@ -205,11 +205,11 @@ class TrainingState:
     _only_reading: dict[int, int] = field(default_factory=dict)  # attachment -> node, no segment
     _retries_until: float = 0.0  # monotonic time before which no retry window closes
 
-    def rekey(self, key: bytes, resumed: int, run_no: int, adopted: int = 0) -> list[ModelId]:
+    def rekey(self, key: bytes, resumed: int, run_no: int, kept_round: int = 0) -> list[ModelId]:
         """Continue as run ``run_no`` after round ``resumed``; return the ids of the dropped models.
 
-        The new run may reuse models up to round ``adopted``. Models of rounds after both
-        ``resumed`` and ``adopted`` are dropped, because it trains these rounds again. The other
+        Models of rounds after both ``resumed`` and ``kept_round`` are dropped, because the new run
+        trains these rounds again. The other
         models stay readable, and the new run may replace them. The state of clients, readers and
         missing nodes belongs to the old run and is cleared.
 
@@ -224,7 +224,7 @@ class TrainingState:
         self.key, self.finished, self.resumed, self.run_no = key, False, resumed, run_no
         self.members = NO_MEMBERS  # the new run counts its versions from the start
         dropped = self.drop(
-            lambda id: id.round > max(resumed, adopted) or id.kind in _DROPPED_ON_RESUME
+            lambda id: id.round > max(resumed, kept_round) or id.kind in _DROPPED_ON_RESUME
         )
         dropped += self.drop(lambda id: self._rounds[id.round][id].freed_in is not None)
         for round, entries in self._rounds.items():
@@ -384,9 +384,7 @@ class TrainingState:
         elif id.kind in (Kind.TRAINED, Kind.START):
             self._trained_round = max(self._trained_round, id.round)
 
-    def peek(
-        self, id: ModelId, reader: int, segment: str, oldest: int = 0, first: int = 0
-    ) -> Answer:
+    def peek(self, id: ModelId, reader: int, segment: str, oldest: int = 0) -> Answer:
         """Return the model, or why it is not here and if it may still come.
 
         If ``id`` is not here and ``oldest`` is set, return the slot's newest model of round
@@ -394,10 +392,6 @@ class TrainingState:
 
         A node publishes its rounds in order. So a model that is not here, but older than the node's
         newest one, will not come any more.
-
-        ``first`` is the first round of the reader's ``segment``. A failed client may not have
-        learned that its own segment ended before that round, so its failure says nothing about the
-        reader's segment.
         """
         # A reader that asks for a round no longer needs older ones: see drop_unneeded.
         self._requested[reader] = max(self._requested.get(reader, 0), id.round)
@@ -441,8 +435,7 @@ class TrainingState:
             )
         if 0 < id.round < state.first:
             return NotComing("dropped", f"its client works from round {state.first} on")
-        is_for_next_client = segment != state.segment and state.first < first <= id.round
-        if state.gone is not None and id.round <= state.gone.until and not is_for_next_client:
+        if state.gone is not None and id.round <= state.gone.until:
             return NotComing("gone", state.gone.reason)
         return state.state(self.missing.reasons(segment))
 

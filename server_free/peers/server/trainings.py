@@ -103,11 +103,6 @@ class Trainings:
             if node not in members.removed
         }
 
-    def server_certificates(self) -> set[str]:
-        """Return the ServerApps' certificates, which pass TLS but cannot read models."""
-        with self.lock:
-            return {state.members.server for state in self.states.values()}
-
     def offering_final_models(self) -> list[tuple[str, tuple[bytes, ...]]]:
         """Return the name and relay tickets of each training with relays whose final model is here.
 
@@ -131,10 +126,6 @@ class Trainings:
             if state is None:
                 return -math.inf
             return math.inf if state.attached else state.used_at
-
-    def is_at_work(self, training: str) -> bool:
-        """Return whether a client is attached to ``training``."""
-        return self.last_used(training) == math.inf
 
     def is_busy(self, training: str) -> bool:
         """Return whether a client works on another run; a SuperNode handles one at a time."""

@@ -56,7 +56,7 @@ class OrderState(NamedTuple):
     """The ``recipients`` that have not replied."""
     pauses: Mapping[int, PauseState]
     silence_s: float
-    is_standing: bool
+    has_more_rounds: bool
     """True if the order has further rounds, which a majority could train out of contact."""
     has_turns: bool = False
     """True if nodes take turns training, so that it helps them to know who is unheard."""
@@ -141,7 +141,7 @@ class Arbiter:
             voters=voters,
             reached=reached,
             pauses={node: pause for node, pause in pauses.items() if node in reached},
-            is_standing=order.is_standing,
+            has_more_rounds=order.has_more_rounds,
             is_settled=now - self._changed_at >= SETTLE * order.silence_s,
             paused_s=now - max(self._paused_at, self._decided_at),
             finished=voters if voters.isdisjoint(order.awaited) else voters & replied,

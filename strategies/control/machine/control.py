@@ -407,11 +407,6 @@ class Control:
         is_silent = any(lease.is_silent for lease in self._leases.values())
         return not (self.is_changing or is_silent or self.detector.outage)
 
-    @property
-    def remaining_s(self) -> float:
-        """Seconds until the leases are due for renewal."""
-        return min(self._config.lease_s, max(0.0, self._due_at - self.now))
-
     def missing(self) -> dict[int, LeaseSite]:
         """Return the sites whose leases the gate is still waiting for."""
         return {id: lease.site for id, lease in self._awaited().items() if not lease.has_begun}
@@ -541,7 +536,7 @@ class Control:
             if self.now - calls.uncalled_at >= self._config.lease_s:
                 calls.uncalled = None
         self._num_rounds = 0
-        if self._config.keeps_clients:  # only the period, which limits a segment, begins again
+        if self._config.keeps_clients:  # only the period begins again
             self._due_at = self._usual_due_at = self.now + self._config.lease_s
             return
         for node_id, lease in self._leases.items():

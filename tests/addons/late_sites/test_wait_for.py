@@ -758,7 +758,7 @@ def test_a_resumed_run_has_the_mean_and_the_updates_of_its_checkpoint(tmp_path):
     assert not result.missing_models
 
 
-def test_the_update_of_an_adopted_round_stands_in_after_all_have_restarted(tmp_path):
+def test_the_update_of_a_repeated_round_stands_in_after_all_have_restarted(tmp_path):
     def run(sites, **options):
         with ExitStack() as stack:
             hosts = [stack.enter_context(PeerHost(store=Store(tmp_path / n))) for n in "abc"]
@@ -770,6 +770,6 @@ def test_the_update_of_an_adopted_round_stands_in_after_all_have_restarted(tmp_p
     sites = Sites(3, slow=slow)
     result = run(sites, resume=tmp_path / "run")
     sites.check(result, 4)
-    assert min(round for _, round in sites.given) == 3
+    assert min(round for _, round in sites.given) == 2
     assert uses(result, 1) == {3: 2, 4: 3}
     assert not (result.failures or result.missing_models)

@@ -15,7 +15,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.addons.resume.client import state_store
 from flwr_gossip.addons.resume.client.state_keeper import StateKeeper
-from flwr_gossip.addons.resume.client.state_store import INDEX, RoundLog, StateStore
+from flwr_gossip.addons.resume.client.state_store import INDEX, StateStore
 from flwr_gossip.server_free.errors import MailboxFull, PeerError
 from flwr_gossip.server_free.files import Journal
 from flwr_gossip.server_free.messages import BUDGET_RECORD
@@ -37,24 +37,23 @@ def peer() -> Iterator[InProcessPeer]:
         yield host
 
 
-def link_to(peer: InProcessPeer, run_no: int = 0, checkpoint: int = 0, adopted: int = 0) -> Any:
-    fields = {"run_no": run_no, "checkpoint": checkpoint, "resumed": checkpoint, "adopted": adopted}
+def link_to(peer: InProcessPeer, run_no: int = 0, checkpoint: int = 0, kept: int = 0) -> Any:
+    fields = {"run_no": run_no, "checkpoint": checkpoint, "resumed": checkpoint, "kept_round": kept}
     return connect(peer.address, RunContext("t", bytes([run_no] * 32), 0, "", ("a",), **fields))
 
 
 def given_back(link: Any) -> tuple[RecordDict, str]:
     state = RecordDict()
     keeper = StateKeeper(link, state, None)
-    keeper.go_on_from(keeper.newest(), 0)
+    keeper.go_on_from(keeper.after(99), 0)
     return state, keeper.warning
 
 
-def train(link: Any, state: RecordDict, round: int, publishes: bool = True) -> StateKeeper:
-    keeper, id = StateKeeper(link, state, None), ModelId(round, 0, 0)
+def train(link: Any, state: RecordDict, round: int) -> StateKeeper:
+    keeper = StateKeeper(link, state, None)
     state["counts"] = ConfigRecord({"round": round})
-    keeper.save_round(round, [id], RoundLog())
-    if publishes:
-        link.publish(id, MODEL, ())
+    keeper.save(round, is_trained=True)
+    link.publish(ModelId(round, 0, 0), MODEL, ())
     return keeper
 
 
@@ -73,42 +72,24 @@ def test_all_kinds_of_records_come_back_in_their_order(peer: InProcessPeer) -> N
     ]
 
 
-@pytest.mark.parametrize("publishes", [False, True])
-def test_a_state_counts_only_with_its_model(publishes: bool, peer: InProcessPeer) -> None:
-    state = RecordDict()
-    train(link_to(peer), state, 1)
-    train(link_to(peer), state, 2, publishes)
-    assert given_back(link_to(peer))[0]["counts"]["round"] == 1 + publishes
-
-
-def test_a_state_still_counts_when_later_models_have_pushed_its_own_out(peer: Any) -> None:
-    link = link_to(peer)
-    train(link, RecordDict(), 1)
-    for round in (2, 3):
-        link.publish(ModelId(round, 7, 0, Kind.ORDERED), MODEL, ())
-    assert ModelId(1, 0, 0) not in peer.mailbox.stored_ids("t")
-    assert given_back(link)[0]["counts"]["round"] == 1
-
-
-def test_a_resumed_run_gets_the_adopted_state_or_that_of_its_checkpoint(peer: Any) -> None:
+def test_a_resumed_run_gets_the_kept_state_or_that_of_its_checkpoint(peer: Any) -> None:
     state = RecordDict()
     for round in range(1, 7):
         keeper = train(link_to(peer, checkpoint=2 if round > 2 else 0), state, round)
-        keeper.confirm(RoundLog())
         state["counts"]["is_evaluated"] = True
         keeper.save(round)
     assert len([id for id in peer.mailbox.stored_ids("t") if id.kind == Kind.STATE]) <= 5
-    adopted, _ = given_back(link_to(peer, 1, checkpoint=2, adopted=6))
-    assert dict(adopted["counts"]) == {"round": 6}  # its evaluation is repeated
+    kept, _ = given_back(link_to(peer, 1, checkpoint=2, kept=6))
+    assert dict(kept["counts"]) == {"round": 6}  # its evaluation is repeated
     earlier, _ = given_back(link_to(peer, 2, checkpoint=2))
     assert dict(earlier["counts"]) == {"round": 2, "is_evaluated": True}
 
 
-def test_only_rounds_that_are_yet_to_be_adopted_are_hidden(peer: InProcessPeer) -> None:
+def test_only_kept_rounds_that_are_yet_to_come_are_hidden(peer: InProcessPeer) -> None:
     for round in (1, 2, 3):
         train(link_to(peer, checkpoint=1), RecordDict(), round)
     assert StateKeeper(link_to(peer, checkpoint=1), RecordDict(), None).after(2).round == 3
-    resumed = link_to(peer, 1, checkpoint=1, adopted=3)
+    resumed = link_to(peer, 1, checkpoint=1, kept=3)
     assert StateKeeper(resumed, RecordDict(), None).after(1).round == 1
 
 
@@ -117,7 +98,7 @@ def test_the_privacy_count_never_goes_back(peer: InProcessPeer) -> None:
     train(link_to(peer), state, 1)
     state[BUDGET_RECORD] = ConfigRecord({"rounds": 2})
     keeper = StateKeeper(link_to(peer), state, None)
-    keeper.go_on_from(keeper.newest(), 1)
+    keeper.go_on_from(keeper.after(99), 1)
     assert state[BUDGET_RECORD]["rounds"] == 2
 
 
@@ -210,7 +191,7 @@ class Querying(FedAvg):
         (True, "before line segment 2", 0.1),
         (True, "before line segment 1", 0.5),
     ],
-    ids=["simulated", "in round 1", "not begun", "adopted", "gone back"],
+    ids=["simulated", "in round 1", "not begun", "repeated", "another config"],
 )
 def test_a_repeated_query_changes_the_state_once(
     is_deployed: bool, death: str, rate: float, tmp_path: Path

@@ -7,11 +7,13 @@ import numpy as np
 import pytest
 from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import FedAvg
+from safetensors.numpy import load_file
 
-from flwr_gossip.addons.resume.client import saved_rounds
-from flwr_gossip.addons.secure.client.means import MaskedMeans
+from flwr_gossip.addons.secure.client.means import MaskedMeans, Mean
 from flwr_gossip.clients.exchange import Exchange
+from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.strategies import serverless
+from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
 from support.apps import Crash, to_vector
 from support.stateful_sites import Killed, Sites, assert_same, deployed_sites, mortal
 
@@ -103,10 +105,11 @@ def test_each_masked_round_is_an_order_of_its_own(sites, options):
 
 
 @pytest.mark.parametrize("step", ["before training 2", "after training 2", "after training 3"])
-def test_the_result_is_that_of_an_unbroken_run(sites, tmp_path, step):
+def test_the_result_is_that_of_an_unbroken_run(sites, sums, tmp_path, step):
     die_at(step, sites, plain(True, checkpoint=tmp_path))
-    assert_same(sites.start(plain(True, resume=tmp_path), 3), unbroken(3, evaluates=True))
-    assert not sites.twice()
+    result = sites.start(plain(True, resume=tmp_path), 3)
+    assert sums == [1] * 4 + [2] * 4 + [3] * 4
+    assert_same(result, unbroken(3, evaluates=True))
 
 
 @pytest.mark.parametrize("step", ["after training 2", "after line segment 2"])
@@ -127,9 +130,52 @@ def test_another_config_does_not_repeat_the_sum(sites, sums, tmp_path):
     assert_same_start(result, unbroken(3), 3)
 
 
-def test_a_site_that_cannot_replay_its_round_keeps_its_mean(sites, sums, tmp_path):
+def test_the_mean_stays_if_no_site_can_train_its_round_again(sites, sums, tmp_path):
+    def fail(node, round):
+        assert round != 2
+
     die_at("after training 2", sites, plain(checkpoint=tmp_path))
-    with patch.object(saved_rounds, "_release", lambda: "a later one"):
-        result = sites.start(plain(resume=tmp_path), 3)
+    sites.before_train = fail
+    result = sites.start(plain(resume=tmp_path), 3)
     assert sums.count(2) == 4
-    assert_same(result, unbroken(3))
+    assert_same_start(result, unbroken(3), 3)
+
+
+@pytest.fixture
+def long_order(sites, tmp_path):
+    """The checkpoint of round 1, from a release that has summed rounds 2 and 3 in one order."""
+    lengths = patch.object(SegmentScheduler, "last_round", lambda _, t, *__, **___: 2 * t - 1)
+    with lengths, mortal(lambda step: step == "after training 2"), pytest.raises(Killed):
+        sites.start(plain(checkpoint=tmp_path / "saved"), 4)
+    return tmp_path / "saved"
+
+
+def test_a_long_order_of_an_earlier_release_is_repeated_with_all_its_sites(sites, long_order):
+    assert_same(sites.start(plain(resume=long_order), 4), unbroken(4))
+
+
+@pytest.mark.parametrize(("fate", "round"), [("gone", 2), ("broken", 2), ("broken", 3)])
+def test_without_one_of_them_no_sum_opens_and_the_model_is_saved(
+    sites, long_order, tmp_path, fate, round
+):
+    def fail(node, now):
+        assert (node, now) != (0, round)
+
+    def note(means, *arguments):
+        end = mean(means, *arguments)
+        opened.extend([len(end.members)] if isinstance(end, Mean) else [])
+        return end
+
+    opened, mean = [], MaskedMeans.mean
+    sites.before_train, sites.is_connected = fail, lambda node: node or fate != "gone"
+    cause = f"round {round} cannot be repeated: node 0 took no part"
+    for folder in (tmp_path / "first", tmp_path / "second"):  # the checkpoint knows it too
+        with patch.object(MaskedMeans, "mean", note), pytest.raises(NoNodesLeft, match=cause):
+            sites.start(plain(resume=long_order, folder=folder), 4)
+        saved = load_file(folder / "model.safetensors")
+        for name, array in unbroken(round - 1).arrays.items():
+            np.testing.assert_allclose(saved[name], array.numpy(), atol=1e-9)
+    assert set(opened) <= {4}
+    sites.before_train, sites.is_connected = lambda node, round: None, lambda node: True
+    result = sites.start(plain(resume=long_order), 4)
+    np.testing.assert_allclose(to_vector(result.arrays), to_vector(unbroken(4).arrays), atol=1e-9)

@@ -12,16 +12,15 @@ import pytest
 
 from flwr_gossip.server_free.arrays.serialization import encode
 from flwr_gossip.server_free.peers import peer_pb2 as pb
-from flwr_gossip.server_free.peers.auth import fingerprint, make_token, stop_text
-from flwr_gossip.server_free.peers.own_keys import make_key, sign
+from flwr_gossip.server_free.peers.auth import fingerprint, make_token
+from flwr_gossip.server_free.peers.own_keys import make_key
 from flwr_gossip.server_free.peers.persistent_calls import WRITE_TIMEOUT_S
-from flwr_gossip.server_free.peers.server import network_service, stops, training_state
+from flwr_gossip.server_free.peers.server import network_service, training_state
 from flwr_gossip.server_free.peers.server.limits import Refusal
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.network_service import NetworkService
 from flwr_gossip.server_free.peers.server.prometheus import Monitor
 from flwr_gossip.server_free.peers.types import (
-    MAX_HOLD_S,
     WIRE_VERSION,
     Kind,
     ModelId,
@@ -37,7 +36,7 @@ KEY, FIRST, SECOND = b"k" * 32, ModelId(1, 0, 0), ModelId(2, 0, 0)
 MODEL = encode({"w": np.arange(3.0)})
 ADDRESSES = ("a.invalid:1", "b.invalid:1", "c.invalid:1")
 SECRET, SERVER = make_key()
-MEMBERS = Membership(1, ("a", "b", "c"), server=SERVER.decode())
+MEMBERS = Membership(1, ("a", "b", "c"))
 OWN_KEYS, WITH_CA = TlsFiles("", "", self_made=True), TlsFiles("", "", "ca")
 
 
@@ -248,37 +247,3 @@ async def test_a_short_request_needs_the_key_too_and_leaves_nothing_behind(peer)
 
 
 # ----- orders to stop
-
-
-@skipping_time
-async def test_the_signature_of_a_stop_covers_all_its_fields(peer):
-    peer.mailbox.open("u", KEY, members=MEMBERS)
-    fields = {"training": "t", "segment": "s", "node": 1, "hold_s": 1, "last": 5}
-    fields["signature"] = sign(SECRET, stop_text(pb.StopRequest(**fields)))
-    others = {"training": "u", "segment": "z", "node": 2, "hold_s": 9, "last": 4, "signature": b""}
-    for name, value in [*others.items(), ("training", "unknown")]:
-        with pytest.raises(Refusal, match="not from the ServerApp"):
-            await peer.Stop(pb.StopRequest(**fields | {name: value}), Caller())
-    await peer.Stop(pb.StopRequest(**fields), Caller())
-    assert (await peer.stops.begin(pb.BeginRequest(training="t", segment="s", node=1))).last == 5
-
-
-@skipping_time
-async def test_a_hold_lapses_and_neither_it_nor_the_last_round_can_be_renewed(peer, monkeypatch):
-    monkeypatch.setattr(stops, "time", SimpleNamespace(monotonic=now))
-    hold, begin = pb.StopRequest(hold_s=9999), pb.BeginRequest(round=3)
-    peer.stops.obey(hold)
-    assert peer.stops.begin_unless_held(begin) is None
-    for _ in range(2):
-        await peer.stops.begin(begin)
-        assert (now(), peer.stops.obey(hold).begun) == (MAX_HOLD_S, 3)
-    for last in (4, 9):
-        assert peer.stops.obey(pb.StopRequest(last=last)).begun == 3
-        assert (await peer.stops.begin(pb.BeginRequest())).last == 4
-
-
-def test_only_the_latest_segments_are_remembered(peer, monkeypatch):
-    monkeypatch.setattr(stops, "MAX_SEGMENTS", 2)
-    for name in "abcd":
-        peer.stops.obey(pb.StopRequest(segment=name, last=4))
-    assert [peer.stops.begin_unless_held(pb.BeginRequest(segment=s)).last for s in "da"] == [4, 0]

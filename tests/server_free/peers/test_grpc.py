@@ -736,7 +736,6 @@ def test_the_network_server_is_read_only(host: PeerHost) -> None:
             "Describe": lambda: local.Describe(pb.DescribeRequest(), timeout=WAIT_S),
             "Attach": lambda: next(local.Attach(iter([pb.AttachRequest()]), timeout=WAIT_S)),
             "Wait": lambda: local.Wait(pb.WaitRequest(), timeout=WAIT_S),
-            "Begin": lambda: local.Begin(pb.BeginRequest(), timeout=WAIT_S),
             "Diagnose": lambda: local.Diagnose(pb.DiagnoseRequest(), timeout=WAIT_S),
             "Publish": lambda: local.Publish(iter([pb.PublishFrame()]), timeout=WAIT_S),
             "PublishWhole": lambda: next(

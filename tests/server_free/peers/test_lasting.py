@@ -93,7 +93,7 @@ def test_a_client_between_two_orders_is_not_at_work_and_its_end_is_no_crash():
             for round in (1, 2):
                 with link_to(host, 0, f"s{round}", round, round):
                     assert answer_for(host, round).started
-                assert wait_until(lambda: not host.mailbox.trainings.is_at_work("t"), WAIT_S)
+                assert wait_until(lambda: not host.mailbox.trainings.state("t").attached, WAIT_S)
             link_to(host, 0, "s3", 3, 3).close()
         assert isinstance(answer_for(host, 3), NotReady)
         assert not answer_for(host, 3).started

@@ -614,16 +614,6 @@ def test_an_invalid_limit() -> None:
         Mailbox(max_bytes=0)
 
 
-def test_a_failure_does_not_count_for_a_segment_that_has_replaced_its_own(box: Mailbox) -> None:
-    box.detach(box.attach("t", 0, "first", first=1, last=1000), "left behind")
-    gone = NotComing("gone", "left behind")
-    assert box.peek("t", at(9), 7, "first", first=1) == gone
-    assert box.peek("t", at(8), 7, "second", first=9) == gone
-    assert box.peek("t", at(9), 7, "second", first=9) == NotReady(False, 0, {})
-    box.detach(box.attach("t", 0, "second", first=9, last=1000), "left behind")
-    assert box.peek("t", at(9), 7, "second", first=9) == gone
-
-
 def test_a_failed_client_is_gone_for_its_segment_only() -> None:
     box = Mailbox()
     box.open("t", KEY)

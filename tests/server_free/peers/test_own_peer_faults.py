@@ -6,7 +6,6 @@ import asyncio
 import socket
 import threading
 from contextlib import nullcontext
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -34,10 +33,8 @@ from flwr_gossip.server_free.peers.types import (
     ModelId,
     PeerInfo,
     RunContext,
-    SegmentEnded,
     Traffic,
 )
-from flwr_gossip.server_free.sites.membership import Membership
 from support.scripted_peers import EOF, Call, Channel, in_turn, status
 from support.skipped_time import elapsed, skipping_time
 
@@ -65,7 +62,6 @@ def own(peer: Channel, monkeypatch: pytest.MonkeyPatch) -> own_peer.LocalPeer:
         ("describe", (), 10),
         ("publish", (CONTEXT, [SMALL], False), 10),
         ("publish", (CONTEXT, [LARGE], False), 10),
-        ("begin", (CONTEXT, 1), 40),  # the ServerApp may hold it
         ("set_waiting", (True,), 10),
         ("set_paused", (True,), 10),
         ("report_missing", (CONTEXT, {}), 10),
@@ -84,21 +80,18 @@ async def test_no_call_waits_for_ever(own: Any, method: str, arguments: Any, sec
 @skipping_time
 async def test_a_call_is_repeated_after_a_restart(own: Any, peer: Channel, code: str) -> None:
     peer.methods["Attach"] = in_turn(ATTACHED, [15, status("UNAVAILABLE")], ATTACHED)
-    peer.methods["Begin"] = in_turn(
-        [status(code)], [pb.BeginReply(last=4)], [pb.BeginReply(last=9)]
-    )
-    await own.begin(1)
-    await own.begin(2)
-    assert own.context.last == 4  # and a segment never grows again
+    peer.methods["Wait"] = in_turn([status(code)], [pb.WaitReply()])
+    await own.call(lambda client: client.set_waiting(True))
+    assert len(peer.requests("Wait")) == 2
     assert peer.calls[0][2].is_cancelled
 
 
 @skipping_time
 async def test_the_time_for_a_restart_is_given_once(own: Any, peer: Channel) -> None:
-    peer.methods.update(Attach=in_turn(ATTACHED, []), Begin=in_turn([status("UNAVAILABLE")]))
-    for round in (1, 2):
+    peer.methods.update(Attach=in_turn(ATTACHED, []), Wait=in_turn([status("UNAVAILABLE")]))
+    for _ in range(2):
         with pytest.raises(PeerUnreachable):
-            await own.begin(round)
+            await own.call(lambda client: client.set_waiting(True))
         assert elapsed() == 20
     assert "does not answer" in await own.diagnose(1, 5)
 
@@ -132,7 +125,7 @@ async def test_many_small_models_do_not_make_one_large_message(
 ) -> None:
     monkeypatch.setattr(local_peer, "MAX_BATCH_BYTES", 2000)
     peer.methods["PublishWhole"] = in_turn([pb.PublishReply()] * 3)
-    await own.publish([SMALL] * 5, False, 0)
+    await own.call(lambda client: client.publish(CONTEXT, [SMALL] * 5, False))
     assert [len(message) // 800 for message in peer.calls[-1][2].written] == [2, 2, 1]
 
 
@@ -161,24 +154,6 @@ def test_an_inbox_does_not_wait_in_silence(peer: Channel, monkeypatch: pytest.Mo
         opened.next(15)
     with pytest.raises(PeerError, match="is closed"):
         opened.report(1, b"lost")
-
-
-@pytest.mark.usefixtures("own")
-def test_nobody_waits_for_a_round_after_the_new_end(
-    peer: Channel, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(link, "LONG_WAIT_S", 0.001)
-    peer.methods.update(
-        Attach=in_turn([pb.Attached(peer=pb.DescribeReply(certificate="own")), EOF]),
-        Begin=in_turn([pb.BeginReply(last=4)]),
-        Wait=in_turn([pb.WaitReply()]),
-    )
-    context = replace(CONTEXT, members=Membership(1, ("own",), server="certificate"))
-    with (
-        link.GrpcPeerClient("127.0.0.1:1", context, timeout_s=120, return_s=120) as client,
-        pytest.raises(SegmentEnded),
-    ):
-        client.fetch([ModelId(4, 0, 0)], FetchTimeouts(silence_s=15))
 
 
 @pytest.mark.usefixtures("own")
@@ -212,7 +187,7 @@ def test_a_peer_that_has_forgotten_the_run_is_not_called_unreachable() -> None:
 async def test_a_model_is_streamed_if_the_peer_offers_no_file(own: Any, peer: Channel) -> None:
     peer.methods.update(HandOver=in_turn([Mock(paths=[])]), Publish=in_turn([pb.PublishReply()]))
     (await own.connect())._takes_files = True
-    await own.publish([LARGE], False, 0)
+    await own.call(lambda client: client.publish(CONTEXT, [LARGE], False))
     assert [name for name, _, _ in peer.calls[-2:]] == ["HandOver", "Publish"]
 
 
@@ -224,7 +199,7 @@ async def test_a_refusal_before_the_first_write_keeps_its_reason(
     (await own.connect())._takes_files = True
     monkeypatch.setattr(Call, "write", AsyncMock(side_effect=asyncio.InvalidStateError))
     with pytest.raises(MailboxFull, match="no room"):
-        await own.publish([LARGE], False, 0)
+        await own.call(lambda client: client.publish(CONTEXT, [LARGE], False))
 
 
 @skipping_time
@@ -341,7 +316,7 @@ def test_an_error_in_the_child_reaches_the_caller_and_ends_the_child(connect: An
         client.publish(*SMALL)
     assert not client._child.is_alive
     with pytest.raises(PeerError, match="is closed"):
-        client.begin(1)
+        client.begin_training()
 
 
 def test_the_child_learns_before_each_fetch_whom_the_serverapp_does_not_hear(connect: Any) -> None:
@@ -384,7 +359,7 @@ def test_a_dead_child_is_reported_and_not_used_again(connect: Any) -> None:
     with connect() as client:
         client._child.answers = False
         with pytest.raises(PeerError, match="has ended"):
-            client.begin(1)
+            client.begin_training()
     assert not client._child.is_alive
 
 

@@ -186,7 +186,7 @@ def test_a_segment_that_averages_the_round_again_waits_for_the_new_sum(host):
     with link_to(host) as link:
         link.publish(SUM, MODEL, [])
         link.publish(AVERAGE, MODEL, [], [SUM])
-    assert isinstance(host.mailbox.peek("t", SUM, 1, "from 2", first=2), NotReady)
+    assert isinstance(host.mailbox.peek("t", SUM, 1, "from 2"), NotReady)
     with link_to(host, first=2) as link, link_to(host, 1, 2) as reader:
         link.publish(SUM, MODEL, [1])
         np.testing.assert_equal(reader.fetch([SUM], PATIENT), [MODEL])

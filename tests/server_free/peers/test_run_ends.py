@@ -73,12 +73,12 @@ def test_an_outdated_copy_of_a_checkpoint_deletes_nothing():
     assert (box.key("t"), box.stored_ids("t")) == (KEY, (second,))
 
 
-def test_a_resumed_run_keeps_adopted_models_and_forgets_failures_and_members():
+def test_a_resumed_run_keeps_the_named_rounds_and_forgets_failures_and_members():
     ids = [ModelId(round, 0, 0) for round in range(1, 6)]
     box = filled(*ids)
     box.detach(box.attach("t", 0, "s", 1, 9), "crashed")
     box.report_missing("t", "s", {2: "silent"})
-    box.open("t", NEW_KEY, run_no=1, adopted=4)
+    box.open("t", NEW_KEY, run_no=1, kept_round=4)
     box.delivered("t", FIRST, 1)
     assert list(box.stored_ids("t")) == ids[:4]
     assert box.peek("t", ids[4], 1, "s") == NotReady(False, 0, {})
@@ -186,16 +186,12 @@ def test_a_full_peer_drops_delivered_sums_but_neither_the_mean_nor_an_unread_sum
     assert set(box.stored_ids("t")) == {mean, unread, model, FIRST}
 
 
-def test_a_finished_run_gives_way_only_if_that_helps_and_it_has_not_gone_on():
+def test_a_finished_run_gives_way_only_if_that_helps():
     box = filled(FIRST, max_bytes=MODEL.nbytes)
     box.open("u", KEY)
     box.open("t", KEY, final=True)
     with pytest.raises(MailboxFull):
         box.put("u", FIRST, encode({"w": np.zeros(11)}))
-    box.open("t", KEY, members=Membership(2))
-    with pytest.raises(MailboxFull):
-        box.put("u", FIRST, MODEL)
-    box.open("t", KEY, final=True)
     box.put("u", ModelId(0, 1, 0, Kind.STATE), MODEL)
     assert box.stored_ids("t") == ()
 
@@ -232,9 +228,7 @@ def test_readers_learn_of_a_pause_and_of_a_crash():
     assert box.peek("t", FIRST, 1).kind == "gone"
 
 
-@pytest.mark.parametrize(
-    "fields", [{"training": ""}, {"members": {"server": "?"}}, {"members": {"certificates": ["?"]}}]
-)
+@pytest.mark.parametrize("fields", [{"training": ""}, {"members": {"certificates": ["?"]}}])
 def test_an_invalid_run_is_not_registered(fields):
     with pytest.raises(ValueError, match=r"needs a name|certificate of .* not valid"):
         attach(local_service(box := Mailbox()), **fields)

@@ -160,7 +160,7 @@ async def test_an_incomplete_publication_is_not_stored():
     box.open("t", run.key)
     files = MagicMock(held_bytes=lambda: 0)
     files.create().__enter__().offset = 0
-    service = LocalService(box, *[None] * 4, files)
+    service = LocalService(box, *[None] * 3, files)
     header = wire.publish_header(
         run, ModelId(1, 0, 0), (TensorSpec("w", (1,), "float32"),), 4, {}, ()
     )

@@ -91,7 +91,7 @@ def test_a_site_returns_although_the_leases_are_renewed_in_every_round(monkeypat
         return len(invited) > 5 or len(result.plan.live) == 3
 
     monkeypatch.setattr(Deployment, "_hold_leases", hold_later)
-    monkeypatch.setattr(Arrivals, "has_changes", lambda self: False)
+    monkeypatch.setattr(Arrivals, "watch", lambda self: False)
     strategy = Teleportation(2, rounds_per_message=1, fraction_evaluate=0.0)
     with peers(4) as hosts:
         app = quadratic_app(before_train=crash_once)

@@ -40,7 +40,7 @@ class Order:
             awaited=set(awaited),
             pauses=pauses,
             silence_s=10.0,
-            is_standing=False,
+            has_more_rounds=False,
             has_turns=True,
         )
         self.ruling = self.arbiter.poll(self.now, order, self.detector)

@@ -52,7 +52,7 @@ def with_any_options(random, num_nodes, script):
         num_nodes,
         script,
         rounds_per_lease=random.choice([None, 1, 3]),
-        is_standing=random.random() < 0.5,
+        has_more_rounds=random.random() < 0.5,
         seed=random.random(),
     )
 

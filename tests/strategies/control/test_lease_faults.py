@@ -9,7 +9,6 @@ from unittest.mock import MagicMock, Mock
 import pytest
 from flwr.app import Error, Message, RecordDict
 
-from flwr_gossip.server_free.connectivity.quorum import PauseState
 from flwr_gossip.server_free.flower_internals import ErrorCode, set_message_id
 from flwr_gossip.server_free.flower_internals.packed_records import pack
 from flwr_gossip.server_free.messages.leases import LeaseReply
@@ -37,8 +36,7 @@ from flwr_gossip.strategies.control.machine.failure_detector import (
 from flwr_gossip.strategies.control.machine.lease import AHEAD_S
 from flwr_gossip.strategies.control.machine.lease_config import LEASE_S, LeaseConfig
 from flwr_gossip.strategies.control.superlink import SuperLinkChannel
-from flwr_gossip.strategies.nodes.pause_watch import PauseWatch
-from support.scripted_nodes import report, request_to, site
+from support.scripted_nodes import report, site
 
 TERMS = LeaseConfig(900.0, 10.0, None)
 SITES = {0: LeaseSite("north", site(0))}
@@ -338,18 +336,6 @@ def test_the_end_of_an_outage_is_recorded_once(waiting):
     manager.take_outages.side_effect = [[RecordOutage(0, "cut"), RecordOutage(5, "cut", True)], []]
     assert len(leases.take_outages(1)) == 2
     assert leases.take_outages(1, is_last=True) == []
-
-
-@pytest.mark.parametrize(("unheard", "pausing"), [([], []), ([2], []), ([], [0])])
-def test_a_run_is_calm_if_all_are_heard_and_none_pauses(nodes, waiting, caplog, unheard, pausing):
-    leases, _, control = waiting
-    pauses = {node: PauseState(round=1, awaited={1}, heard={node}) for node in pausing}
-    control.detector.unheard.return_value = unheard
-    control.arbitrate.return_value = Mock(pauses=pauses, absent={})
-    watch = PauseWatch(nodes.roster, leases, has_turns=False)
-    watch.poll(Mock(requests=[request_to(0)]))
-    assert watch.is_calm == (not unheard and not pausing)
-    assert ("Pausing until" in caplog.text) == bool(pausing)
 
 
 def test_a_lost_lease_is_noticed_although_all_seems_steady(nodes, monkeypatch):

@@ -25,7 +25,6 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.loop import minimum
 from flwr_gossip.strategies.nodes import arrivals
-from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
 from flwr_gossip.strategies.runtimes.deployment import Deployment
 from flwr_gossip.tools.report import read_all
 from flwr_gossip.tools.report.story import story_of
@@ -74,36 +73,14 @@ def ordered() -> FedAvg:
     return planned(train_metrics_aggr_fn=lambda *_: MetricRecord())
 
 
-@pytest.fixture
-def shortened(monkeypatch: pytest.MonkeyPatch) -> Event:
-    """Give the second order rounds 3 to 22; set once the ServerApp has ended a segment early."""
-    event, shorten, record = Event(), Deployment.shorten, SegmentScheduler.record_duration
-
-    def shorten_and_tell(*arguments: Any) -> int | None:
-        last = shorten(*arguments)
-        event.set()
-        return last
-
-    def record_slow(scheduler: SegmentScheduler, rounds: int, *_: float) -> None:
-        record(scheduler, rounds, rounds * 30.0, rounds * 30.0)
-
-    monkeypatch.setattr(Deployment, "shorten", shorten_and_tell)
-    monkeypatch.setattr(SegmentScheduler, "record_duration", record_slow)
-    return event
-
-
 @contextmanager
-def one_leaves(
-    calls: Calls, away: set[int], shortened: Event | None = None
-) -> Iterator[InProcessGrid]:
+def one_leaves(calls: Calls, away: set[int]) -> Iterator[InProcessGrid]:
     """Yield three sites, of which the last one leaves in round ``LEAVES``."""
 
     def leave(node: int, round: int) -> None:
         if (node, round) == (2, LEAVES):
             away.add(2)
             raise Crash("no power")
-        if shortened and round == LEAVES + 2:
-            assert shortened.wait(PATIENCE_S)
 
     app = quadratic_app(calls, before_train=leave)
     with peers(3) as hosts, InProcessGrid(app, 3, **over_grpc(hosts)) as grid:
@@ -131,12 +108,12 @@ def test_an_ordered_run_waits_like_fedavg_and_gets_its_result(away: set[int], ca
     np.testing.assert_allclose(to_vector(result.arrays), to_vector(expected.arrays), atol=1e-12)
 
 
-def test_a_long_segment_ends_for_the_wait(away: set[int], shortened: Event, caplog: Any) -> None:
+def test_the_wait_begins_when_the_order_has_ended(away: set[int], caplog: Any) -> None:
     calls = Calls()
-    with one_leaves(calls, away, shortened) as grid, on_log("waits for up to", away.clear):
-        result = serverless(planned()).start(grid, X0, ROUNDS)
+    with one_leaves(calls, away) as grid, on_log("waits for up to", away.clear):
+        result = serverless(planned(), rounds_per_message=6).start(grid, X0, ROUNDS)
     assert result.plan.num_rounds == ROUNDS
-    assert short_rounds(calls) in ([4, 5], [4, 5, 6], [4, 5, 6, 7])
+    assert short_rounds(calls) == [4, 5, 6]
     assert "minimum is 3 nodes, and the run has only 2 without node 2" in caplog.text
     assert "with fewer nodes than the strategy's minimum of 3" in caplog.text
 
@@ -253,9 +230,10 @@ def test_leases_that_are_due_in_the_wait_are_renewed(
     def keep_until_renewed(deployment: Any) -> None:
         if not is_overdue.is_set():
             is_overdue.set()
-            deployment.leases._due_at = 0.0
+            with deployment.leases.step() as control:
+                control._due_at = 0.0
         keep(deployment)
-        if deployment.lease_s > 0 and deployment.start_at_once([0, 1]):
+        if deployment.start_at_once([0, 1]):
             away.clear()
 
     monkeypatch.setattr(Deployment, "keep_leases", keep_until_renewed)
@@ -265,8 +243,7 @@ def test_leases_that_are_due_in_the_wait_are_renewed(
     assert short_rounds(calls) == [LEAVES]
 
 
-def test_teleportation_draws_anew_when_a_site_has_left(away: set[int], shortened: Event) -> None:
-    """One of four nodes misses a round's worth of turns in four rounds."""
+def test_teleportation_draws_anew_after_the_order_in_which_a_site_has_left(away: set[int]) -> None:
     left: list[tuple[int, int]] = []
 
     def leave(node: int, round: int) -> None:
@@ -274,15 +251,14 @@ def test_teleportation_draws_anew_when_a_site_has_left(away: set[int], shortened
             left.append((node, round))
             away.add(node)
             raise Crash("no power")
-        if round == LEAVES + 6:
-            assert shortened.wait(PATIENCE_S)
 
     app = quadratic_app(before_train=leave)
     with peers(4) as hosts, InProcessGrid(app, 4, **over_grpc(hosts)) as grid:
-        result = Teleportation(3, "complete", fraction_evaluate=0.0).start(grid, X0, 18)
+        strategy = Teleportation(3, "complete", fraction_evaluate=0.0, rounds_per_message=8)
+        result = strategy.start(grid, X0, 18)
     ((node, _),) = left
-    assert node in (result.plan.live_in(LEAVES + 3) or [node])
-    assert all(node not in result.plan.active(round) for round in range(LEAVES + 9, 19))
+    assert node in (result.plan.live_in(8) or [node])
+    assert all(node not in result.plan.active(round) for round in range(9, 19))
 
 
 def test_an_idle_site_that_is_lost_is_not_drawn(

@@ -73,7 +73,7 @@ def ordered(grid: Any, timeout: float = TIMEOUT_S, **options: Any) -> GossipResu
     return strategy.start(grid, X0, ROUNDS, timeout, evaluate_fn=first_of)
 
 
-def standing(grid: Any, timeout: float = TIMEOUT_S, **options: Any) -> GossipResult:
+def planned(grid: Any, timeout: float = TIMEOUT_S, **options: Any) -> GossipResult:
     options = {"rounds_per_message": ROUNDS, **options}
     return Gossip("complete", weighting="examples", **options).start(grid, X0, ROUNDS, timeout)
 
@@ -138,7 +138,7 @@ def cut_at_order(monkeypatch: Any, cut: Any, is_it: Callable[[dict[str, Any]], A
 
 
 @pytest.mark.parametrize(
-    ("run", "ends_leases"), [(ordered, True), (standing, False), (standing, True)]
+    ("run", "ends_leases"), [(ordered, True), (planned, False), (planned, True)]
 )
 def test_an_outage_in_a_training_costs_nothing(
     run: Any, ends_leases: bool, monkeypatch: Any, caplog: Any, tmp_path: Path
@@ -148,7 +148,7 @@ def test_an_outage_in_a_training_costs_nothing(
 
     def has_trained_on() -> bool:
         meanwhile.append(list(grid.get_node_ids()))
-        return len(calls.trained) == 3 * (ROUNDS if run is standing else 2)
+        return len(calls.trained) == 3 * (ROUNDS if run is planned else 2)
 
     def are_leases_over() -> bool:
         return not (ends_leases and any(node.is_busy for node in grid.nodes))
@@ -212,7 +212,7 @@ def test_flower_loses_the_reply_of_a_lease_in_an_outage(monkeypatch: Any, caplog
 
     monkeypatch.setattr(Control, "_expire_all", expiring)
     with superlink(app_for(calls), 2) as grid, outage(grid, is_long_offline(grid), lose) as cut:
-        result = standing(grid, rounds_per_message=2)
+        result = planned(grid, rounds_per_message=2)
     assert_unbroken(result, calls, 2)
     assert all(one.carried.keys() == {JOIN, LEASE} for one in grid.nodes)
     assert "cannot call the peer" not in caplog.text
@@ -417,7 +417,7 @@ def test_sites_that_get_to_the_end_alone_save_the_final_model(
         outage(grid, have_saved) as cut,
         nullcontext() if returns else pytest.raises(NoNodesLeft),
     ):
-        result = standing(grid)
+        result = planned(grid)
     plain = play(FedAvg(), quadratic_app(mods=[counting]), 3, ROUNDS, X0)
     models = list_models(tmp_path)
     assert len(models) == 3
@@ -460,7 +460,7 @@ def test_a_site_saves_nothing_alone_without_the_mean(
     save_alone_only_in_outage(monkeypatch, lambda: grid)
     app = app_for(before_train=lambda node, round: round == 2 and cut())
     with superlink(app, 2, save_models=str(tmp_path)) as grid, outage(grid, have_given_up) as cut:
-        result = standing(grid)
+        result = planned(grid)
     assert [info.digest for info in list_models(tmp_path).values()] == [result.digest] * 2
 
 
@@ -483,5 +483,5 @@ def test_the_mean_of_half_of_the_sites_is_not_saved_alone(
     save_alone_only_in_outage(monkeypatch, lambda: grid)
     app = app_for(before_train=lambda node, round: round == 2 and cut())
     with superlink(app, 2, save_models=str(tmp_path)) as grid, outage(grid, have_given_up) as cut:
-        result = standing(grid)
+        result = planned(grid)
     assert [info.digest for info in list_models(tmp_path).values()] == [result.digest] * 2

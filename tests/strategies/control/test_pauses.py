@@ -56,7 +56,7 @@ FEW_ROUNDS = CUT + 2
 """Enough for a run in which nobody rejoins."""
 PATIENCE_S = 100.0
 X0 = initial("float64")
-QUICK: Any = {"peer_timeout": 1.0, "fraction_evaluate": 0.0, "rounds_per_message": ROUNDS}
+QUICK: Any = {"peer_timeout": 1.0, "fraction_evaluate": 0.0, "rounds_per_message": 8}
 
 
 class Ordering(FedAvg):
@@ -234,14 +234,14 @@ def test_idle_nodes_wait_through_a_pause(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("topology", "own_side"), [("complete", {3, SERVER}), ("ring", {3})])
-def test_a_site_that_was_cut_off_rejoins_within_two_rounds(
-    topology: str, own_side: set[int], shortened: Event
+def test_a_site_that_was_cut_off_rejoins_with_the_next_order(
+    topology: str, own_side: set[int], node_waits: Event
 ) -> None:
     strategy = Gossip(topology, **QUICK)
     with falling_apart(strategy, 4, {0, 1, 2, SERVER}, own_side, holds=[7]) as trial:
         wait_until(lambda: trial.held >= {(0, 7), (1, 7), (2, 7)})
         trial.network.heal()
-        assert shortened.wait(PATIENCE_S)
+        assert node_waits.wait(PATIENCE_S)
         result = trial.result()
     assert trial.rounds_of(3) == [1, 2, 3, 9, 10]
     missing = {(one.holder, one.round) for one in result.missing_models}
@@ -251,7 +251,7 @@ def test_a_site_that_was_cut_off_rejoins_within_two_rounds(
 
 
 def test_a_site_keeps_its_lease_if_the_server_app_calls_again_after_its_long_pause(
-    shortened: Event, monkeypatch: Any, caplog: Any
+    node_waits: Event, monkeypatch: Any, caplog: Any
 ) -> None:
     """The site finds its neighbours first, and is then idle with a lease that is long silent."""
     looks, silent_s, is_uncalled = [], OrderInbox.silent_s, Event()
@@ -273,7 +273,7 @@ def test_a_site_keeps_its_lease_if_the_server_app_calls_again_after_its_long_pau
         is_uncalled.clear()
         trial.network.heal()
         assert "this ClientApp ends" not in caplog.text
-        assert shortened.wait(PATIENCE_S)
+        assert node_waits.wait(PATIENCE_S)
         result = trial.result()
     assert trial.rounds_of(3) == [1, 2, 3, 9, 10]
     assert_is_reference(trial, result)
@@ -285,7 +285,7 @@ def test_a_site_that_was_cut_off_rejoins_ordered_rounds(monkeypatch: Any) -> Non
 
     def wait_for_its_reply(self: Any, plan: Any, first: int | None) -> Any:
         def has_arrived() -> bool:
-            self.has_changes()
+            self.watch()
             return has_replied.is_set()
 
         if first == 7:
@@ -309,13 +309,13 @@ def test_a_site_that_was_cut_off_rejoins_ordered_rounds(monkeypatch: Any) -> Non
     ids=["both reach the ServerApp", "one does, on a ring"],
 )
 def test_one_half_goes_on_and_the_other_rejoins(
-    topology: str, first_half: set[int], losers: list[int], shortened: Event, rejoining: list[int]
+    topology: str, first_half: set[int], losers: list[int], node_waits: Event, rejoining: list[int]
 ) -> None:
     strategy = Gossip(topology, **QUICK)
     with falling_apart(strategy, 4, first_half, {2, 3, SERVER}, holds=[7]) as trial:
         wait_until(lambda: len(trial.held) == 2)
         trial.network.heal()
-        assert shortened.wait(PATIENCE_S)
+        assert node_waits.wait(PATIENCE_S)
         wait_until(lambda: len(set(rejoining)) == 2)  # no later segment would take the second
         result = trial.result()
     for node in losers:
@@ -345,7 +345,7 @@ def test_a_node_without_a_vote_shows_that_the_others_have_gone_on(monkeypatch: A
 
 
 def test_a_half_that_is_slow_to_begin_after_its_return_is_waited_for(
-    shortened: Event, rejoining: list[int], monkeypatch: Any
+    node_waits: Event, rejoining: list[int], monkeypatch: Any
 ) -> None:
     """Until then its peers know only of its failure, in a segment that was to have more rounds."""
 
@@ -361,7 +361,7 @@ def test_a_half_that_is_slow_to_begin_after_its_return_is_waited_for(
     with falling_apart(strategy, 4, {0, 1, SERVER}, {2, 3, SERVER}, holds=[7]) as trial:
         wait_until(lambda: len(trial.held) == 2)
         trial.network.heal()
-        assert shortened.wait(PATIENCE_S)
+        assert node_waits.wait(PATIENCE_S)
         wait_until(lambda: len(set(rejoining)) == 2)
         result = trial.result()
     back = trial.rounds_of(2)[3]
@@ -372,7 +372,7 @@ def test_a_half_that_is_slow_to_begin_after_its_return_is_waited_for(
 
 @pytest.mark.parametrize("heals", [False, True])
 def test_a_half_that_rejoins_while_the_split_lasts_does_not_train_apart(
-    heals: bool, shortened: Event, rejoining: list[int], tmp_path: Path, monkeypatch: Any
+    heals: bool, node_waits: Event, rejoining: list[int], tmp_path: Path, monkeypatch: Any
 ) -> None:
     async def drops_packets(self: NodePeers, target: Any, node: int) -> Unreachable | None:
         """Fail at once where a probe would run into the long limit that healthy peers need."""
@@ -390,7 +390,7 @@ def test_a_half_that_rejoins_while_the_split_lasts_does_not_train_apart(
         wait_until(lambda: len(trial.held) == 2)
         monkeypatch.setattr(NodePeers, "_probe_peer", drops_packets)
         monkeypatch.setattr(pauses, "REJOIN_S", 0.0)
-        assert shortened.wait(PATIENCE_S)
+        assert node_waits.wait(PATIENCE_S)
         wait_until(lambda: len(set(rejoining)) == 2)
         trial.holds[4].set()
         wait_until(lambda: probing == {2, 3} and (paused(tmp_path) == {2, 3} or trains_apart()))
@@ -442,13 +442,13 @@ def test_a_half_whose_links_return_one_by_one_does_not_train_apart(
 
 
 def test_a_node_whose_neighbours_all_rejoin_starts_from_the_other_half(
-    shortened: Event, rejoining: list[int]
+    node_waits: Event, rejoining: list[int]
 ) -> None:
     strategy = Gossip("chain", **QUICK)
     with falling_apart(strategy, 4, {0, 1, SERVER}, {2, 3, SERVER}, holds=[7, 9]) as trial:
         wait_until(lambda: len(trial.held) == 2)
         trial.network.heal()
-        assert shortened.wait(PATIENCE_S)
+        assert node_waits.wait(PATIENCE_S)
         wait_until(lambda: len(set(rejoining)) == 2)  # so that both return in the same round
         trial.holds[7].set()
         # Node 1 keeps a model only for its neighbours, so it must not run ahead of node 3.

@@ -45,7 +45,7 @@ def test_a_node_further_away_keeps_its_model_while_it_runs_ahead(monkeypatch: An
         deadline = time.monotonic() + PATIENCE_S
         while first == CRASH + 1 and len(replied) < 2:
             assert time.monotonic() < deadline
-            self.has_changes()
+            self.watch()
             time.sleep(0.05)
         return poll(self, plan, first)
 

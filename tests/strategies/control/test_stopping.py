@@ -144,7 +144,14 @@ def scene(request: Any, tmp_path: Path, monkeypatch: Any, caplog: Any) -> Iterat
     monkeypatch.setattr(command, "_WAIT_S", 0.0)
     monkeypatch.setattr(stopping, "_POLL_S", 0.02)
     monkeypatch.setattr(stopping, "_WAITING_S", 0.0)
-    for limit in ("_PATIENCE_S", "_SHORTEN_S", "_UNWIND_S", "_EXIT_S", "_IDLE_S", "_AFTERWARDS_S"):
+    for limit in (
+        "_PATIENCE_S",
+        "_WITHOUT_LEASES_S",
+        "_UNWIND_S",
+        "_EXIT_S",
+        "_IDLE_S",
+        "_AFTERWARDS_S",
+    ):
         monkeypatch.setattr(stopping, limit, 3600.0)
     monkeypatch.setattr(stopping, "_HANG_S", 3600.0)
     monkeypatch.setattr(stopping, "_IGNORED_S", 3600.0)

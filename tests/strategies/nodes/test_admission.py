@@ -131,7 +131,7 @@ def test_a_site_without_a_valid_reply_is_asked_again_ever_more_rarely(nodes, rep
     nodes.says[NEW_ID], arrivals = reply, Arrivals(nodes.roster, GROWING, 1)
     for _ in range(130):
         nodes.sleep(1)
-        assert not arrivals.has_changes()
+        assert not arrivals.watch()
     assert nodes.times_asked(NEW_ID) == times
 
 

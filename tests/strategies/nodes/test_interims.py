@@ -6,7 +6,6 @@ from flwr.app import Message
 from flwr_gossip.server_free.connectivity.outages import OUTAGE_S
 from flwr_gossip.server_free.connectivity.quorum import PauseState
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.messages import MissingModel, missing_to_table
 from flwr_gossip.server_free.messages.reports import PauseReport, Report
 from flwr_gossip.strategies.nodes.interims import Interims
 from support.scripted_nodes import NODES, ROUNDS, content_of, report, request_to
@@ -84,11 +83,3 @@ def test_a_round_ends_when_each_node_has_reported_it_or_failed(interims):
     interims.add_reply(3, None)
     assert interims.add(3, trained(1)) is None
     assert list(interims.take(ROUNDS).trained[1]) == [0, 1, 2]
-
-
-def test_no_node_is_late_before_its_reader_can_have_waited_for_it(interims, nodes):
-    late = MissingModel(1, 1, 1, 0, 0, "late", "it still trains", "own model")
-    interims.add(0, trained(2, missing_models=missing_to_table([late])))
-    assert not interims.has_late_node
-    nodes.now = request_to(0).run.options.ceiling_s
-    assert interims.has_late_node

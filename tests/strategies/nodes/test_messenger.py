@@ -212,7 +212,7 @@ def test_no_segment_is_prepared_without_nodes(nodes, step):
 def test_rounds_that_were_trained_below_the_minimum_are_named(nodes, caplog):
     run = Mock(roster=nodes.roster, runtime=Mock(unreached=set))
     run.spec, run.state.plan = Mock(min_nodes=NODES), request_to(0).run.plan
-    minimum = Minimum(run)
+    minimum = Minimum(run, lambda: None, lambda: False)
     nodes.roster.mark_absent(3, "no power")
     lacking = [missed(3, round=round) for round in (1, 2)]
     minimum.check_segment(1, Mock(missing=lacking, recipients=range(NODES), last=2))

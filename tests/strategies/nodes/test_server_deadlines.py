@@ -65,7 +65,6 @@ class Nodes(Channel):
         self.now, self.step_s = 0, 1
         self.replies, self.reports, self.outages, self.offline_at = {}, [], [], {}
         self.roster = Roster(self, [joining.Member(FIRST_ID + n, joined(n)) for n in NODES])
-        self.late_at = []
         self._sent = {}
 
     def monotonic(self):
@@ -107,20 +106,15 @@ class Nodes(Channel):
             body = RecordDict({RECORD: ConfigRecord(body.to_values())})
         return Message(body, reply_to=self._sent[node])
 
-    def order(self, last, leased=NODES, cut_to=None, strategy_timeout_s=None):
+    def order(self, last, leased=NODES, strategy_timeout_s=None):
         """Order the rounds from 11 to ``last``, and return the time at which the wait ends."""
         fields = {"run": RUN, "segment": "s", "first": 11, "last": last, "digest": ""}
         requests = {node: SegmentRequest(node=node, **fields) for node in NODES}
         outgoing = [(requests[n], Message(RecordDict(), FIRST_ID + n, "train")) for n in NODES]
         reports = interims.Interims(PLAN, range(11, last + 1), requests, leased.__contains__)
 
-        def meanwhile(underway):
-            if underway.has_late_node:
-                self.late_at.append(self.now)
-            return cut_to
-
         sender = messenger.Messenger(self.roster, TIMEOUT_S, set())
-        sender.exchange(outgoing, last, reports, 0.0, meanwhile, strategy_timeout_s)
+        sender.exchange(outgoing, last, reports, 0.0, lambda _: None, strategy_timeout_s)
         return self.now
 
 
@@ -168,10 +162,6 @@ def test_each_round_that_cannot_be_reported_gets_the_timeout(nodes, last, leased
 def test_only_the_leases_of_silent_nodes_matter(nodes):
     nodes.replies = {0: (30, CRASHED)}
     assert nodes.order(15, leased=[1, 2, 3]) == 100
-
-
-def test_a_segment_that_is_cut_short_gets_the_time_of_its_remaining_rounds(nodes):
-    assert nodes.order(15, leased=(), cut_to=12) == 200
 
 
 @pytest.mark.parametrize(("leased", "rounds_left"), [(NODES, 1), ([0, 1], 3)])
@@ -284,16 +274,6 @@ def test_a_node_that_is_reported_dead_gets_its_last_seconds_again_after_an_outag
     assert nodes.order(11) == 65
 
 
-@pytest.mark.parametrize(
-    ("kind", "round", "believed_at"),
-    [("late", 11, [CEILING_S]), ("late", 10, []), ("silent", 11, [])],
-)
-def test_a_node_counts_as_late_only_once_others_can_have_waited(nodes, kind, round, believed_at):
-    nodes.reports = [(5, 0, trained(12, without=[3], kind=kind, of_round=round))]
-    nodes.order(15)
-    assert nodes.late_at[:1] == believed_at
-
-
 def test_an_order_outlives_its_rounds_and_tells_clients_how_long_to_wait():
     timeout_s, sent = 100_000, []  # more than Flower's own time to live
     app = quadratic_app()
@@ -355,7 +335,7 @@ def lacking_a_node(nodes, back_at=math.inf):
     spec = SimpleNamespace(min_nodes=4, resumed=0, settings=SimpleNamespace(join_timeout=20))
     run = Mock(roster=nodes.roster, state=SimpleNamespace(last=10))
     run.spec, run.planner.arrivals.admits, run.runtime.unreached = spec, False, set
-    watch = minimum.Minimum(run)
+    watch = minimum.Minimum(run, lambda: None, lambda: False)
     run.runtime.unreached = lambda: {3} if nodes.now < back_at else set()
     return watch
 
@@ -369,7 +349,9 @@ def test_the_wait_for_the_minimum_ends_by_timeout_return_or_stop(
 ):
     nodes.outages, saved_at = outages, []
     watch = lacking_a_node(nodes, back_at)
-    goes_on = watch.await_nodes(lambda: saved_at.append(nodes.now), lambda: nodes.now >= stop_at)
+    watch.save_models = lambda: saved_at.append(nodes.now)
+    watch.is_stopped = lambda: nodes.now >= stop_at
+    goes_on = watch.await_nodes()
     assert (nodes.now, saved_at, goes_on) == (ends_at, [0], ends_at < stop_at)
 
 
@@ -377,10 +359,10 @@ def test_the_minimum_is_awaited_once_for_each_shortage_that_can_end(nodes):
     watch = lacking_a_node(nodes, back_at=0)
     for num_live, ends_at in [(3, 20), (2, 20), (4, 20), (3, 40), (4, 40)]:
         nodes.roster.live = set(range(num_live))
-        watch.await_nodes(lambda: None, lambda: False)
+        watch.await_nodes()
         assert nodes.now == ends_at
     nodes.roster.remove([3])
-    watch.await_nodes(lambda: None, lambda: False)
+    watch.await_nodes()
     assert nodes.now == 40
 
 

@@ -17,7 +17,6 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.arrays.models import signature as signature_of
-from flwr_gossip.server_free.arrays.parts import Cutting
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.messages.reports import Measured, ModelFacts, Report, TrafficFacts
 from flwr_gossip.server_free.peers.client.fetch import Fetch, TrafficMeter
@@ -25,7 +24,7 @@ from flwr_gossip.server_free.peers.types import Kind
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.strategies import Gossip, serverless
 from flwr_gossip.strategies.nodes.link_speeds import LinkSpeeds
-from flwr_gossip.strategies.planning.partitioning import GrowthWatch, next_cutting
+from flwr_gossip.strategies.planning.partitioning import next_cutting
 from flwr_gossip.strategies.runtimes import deployment
 from support.apps import over_grpc, peers, play
 
@@ -253,11 +252,3 @@ def test_arrays_that_are_frozen_later_count_on_any_line(rate) -> None:
         rate,
     )
     assert found[3].omitted == set(range(1, 8))
-
-
-def test_a_thaw_is_known_for_the_rest_of_its_segment_and_in_no_other() -> None:
-    watch, grown = GrowthWatch(), SimpleNamespace(model_bytes=12_000_000)
-    looks = [(1, None), (1, grown), (1, None), (9, grown)]
-    cuttings = {2: Cutting(sent_bytes=40_000)}
-    found = [watch.has_grown(SimpleNamespace(cuttings=cuttings, last=t), one) for t, one in looks]
-    assert found == [False, True, True, False]

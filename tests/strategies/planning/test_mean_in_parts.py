@@ -214,13 +214,12 @@ def test_a_pause_and_a_stop_after_it_mix_once(hosts, received) -> None:
 
 
 @pytest.mark.slow
-def test_the_nodes_mix_together_after_a_stop(hosts, received, tmp_path, monkeypatch) -> None:
-    run = StoppedRun(tmp_path, monkeypatch)
+def test_the_nodes_mix_together_after_a_stop(hosts, received, tmp_path) -> None:
+    run = StoppedRun(tmp_path)
     result = run.play(Gossip, hosts, topology="complete")
     last = result.served_round
     assert last < 10
     np.testing.assert_allclose(to_vector(result.arrays), mixed(result, last)[0], **CLOSE)
-    # Nodes may begin to average the last round for the next one, before they learn of the stop.
     assert received.most(lambda id: id.round >= last and id.kind == Kind.PART) <= 2
     assert received.most(is_for_mean) <= 2
 

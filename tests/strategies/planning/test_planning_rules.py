@@ -10,21 +10,20 @@ from flwr.app import ConfigRecord, Message, RecordDict
 from flwr_gossip import Gossip, Round, Teleportation
 from flwr_gossip.server_free.algorithms.dsgd import DSGD
 from flwr_gossip.server_free.algorithms.server_optimizers import FedAvgM
-from flwr_gossip.server_free.errors import OrderNotTaken, PlanError
+from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.messages.reports import Measured, ModelFacts, Report
 from flwr_gossip.server_free.topologies import from_matrix
 from flwr_gossip.strategies import search
 from flwr_gossip.strategies.control.stopping import Stop
-from flwr_gossip.strategies.loop import accounting, evaluating, minimum, segments, training_run
+from flwr_gossip.strategies.loop import accounting, evaluating, minimum, training_run
 from flwr_gossip.strategies.loop.collected import Collected
 from flwr_gossip.strategies.loop.fetching import collect_mean, with_stored_start
 from flwr_gossip.strategies.loop.hooks import Hooks
 from flwr_gossip.strategies.loop.steering import Steering
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.nodes.messenger import Answers
-from flwr_gossip.strategies.planning import early_end, planner
+from flwr_gossip.strategies.planning import planner
 from flwr_gossip.strategies.planning.codec_choice import CodecChoice
-from flwr_gossip.strategies.planning.early_end import Renewal
 from flwr_gossip.strategies.planning.initial_model import is_needed_after
 from flwr_gossip.strategies.planning.mean_model import is_common, is_reusable
 from flwr_gossip.strategies.planning.partitioning import next_cutting
@@ -125,28 +124,6 @@ def test_the_initial_model_is_sent_again_after_a_failure(failure):
     assert is_needed_after(*planned(Teleportation(2)), answers) == bool(failure)
 
 
-def test_an_order_is_renewed_once_absent_nodes_have_cost_a_round():
-    order = SimpleNamespace(first=1, last=99)
-    renewal = Renewal(order, frozenset(range(4)), 60, 600, num_drawn=4)
-    for is_due in (False, True):
-        renewal.add(SimpleNamespace(rounds=range(2), missed=set()), {0, 1, 2}, 0)
-        assert renewal.is_due(4, elapsed_s=1) == is_due
-
-
-def test_an_early_end_is_tried_again_ever_more_rarely_and_only_if_all_are_heard(monkeypatch):
-    def refuse(requests):
-        tried.append(now)
-        raise OrderNotTaken("no answer")
-
-    monkeypatch.setattr(early_end, "time", SimpleNamespace(monotonic=lambda: now))
-    tried, now = [], 0
-    ending = early_end.EarlyEnd(refuse, is_calm=lambda: now >= 8)
-    while now < 40:
-        assert ending.ask([SimpleNamespace(last=9)]) is None
-        now += 1
-    assert tried == [0, 8, 18, 38]
-
-
 @pytest.mark.parametrize(
     "fault",
     [
@@ -177,25 +154,11 @@ def test_a_run_waits_once_for_its_minimum_unless_it_is_stopped(monkeypatch, is_s
         monkeypatch.setattr(minimum, "time", nodes)
         run = Mock(roster=nodes.roster, state=Mock(last=1), runtime=Mock(unreached=set))
         run.spec = Mock(min_nodes=4, resumed=0, settings=Gossip(join_timeout=2).settings)
-        least = minimum.Minimum(run)
+        least = minimum.Minimum(run, lambda: None, lambda: is_stopped)
         nodes.roster.mark_absent(3, "no power")
         for _ in range(2):
-            assert least.await_nodes(lambda: None, lambda: is_stopped) != is_stopped
+            assert least.await_nodes() != is_stopped
             assert nodes.now == waited_s
-
-
-@pytest.mark.parametrize(
-    ("lease_s", "needed", "missed", "is_due"),
-    [(9, 0, {2}, False), (0, 0, {2}, True), (9, 3, {2}, True), (0, 3, set(), False)],
-)
-def test_a_segment_ends_for_leases_or_its_minimum_once_a_loss_is_known(
-    lease_s, needed, missed, is_due
-):
-    run = Mock(runtime=Mock(lease_s=lease_s), roster=Mock(live={0, 1}))
-    renewal = Renewal(SimpleNamespace(first=1, last=99), frozenset(range(3)), 60, 600, needed)
-    ended = SimpleNamespace(rounds=range(1, 2), missed=missed)
-    renewal.add(ended, run.roster.live, 0)
-    assert TrainingRun._is_due(run, Mock(ended=ended), renewal, elapsed_s=1) == is_due
 
 
 def test_leases_begin_ahead_only_if_no_deadline_is_at_risk():
@@ -209,32 +172,6 @@ def test_known_nodes_are_asked_ahead_only_then(monkeypatch, join_timeout, is_ask
     monkeypatch.setattr(deployment, "known_peers", known := Mock(return_value={}))
     deployment.lease_known_nodes(object(), Gossip(join_timeout=join_timeout).settings, 900)
     assert known.called == is_asked
-
-
-def test_a_resumed_run_repeats_the_order_that_the_nodes_may_have_carried_out(monkeypatch):
-    def begin(self, run):
-        monkeypatch.setattr(type(self), "unfinished", unfinished)
-
-    def carry_out(self, order, *_):
-        raise InterruptedError(order.last)
-
-    unfinished = SegmentOrder(first=1, last=7, tasks={0: Task(), 1: Task()}, live=(0, 1))
-    monkeypatch.setattr(training_run.Checkpointer, "begin", begin)
-    monkeypatch.setattr(segments.SegmentLoop, "carry_out", carry_out)
-    with pytest.raises(InterruptedError, match="7"):
-        play(Gossip("ring", fraction_evaluate=0.0), quadratic_app(), 2, 9, grid={"max_workers": 2})
-
-
-@pytest.mark.parametrize("has_outage", [False, True])
-def test_no_order_is_replaced_during_an_outage(has_outage):
-    run = Mock(follow_outage=lambda: has_outage)
-    assert TrainingRun._is_outdated(run, Mock(), is_due=True, lets_in=True) != has_outage
-
-
-@pytest.mark.parametrize(("least", "needed"), [(2, 2), (3, 0)])
-def test_no_segment_ends_for_a_minimum_that_it_began_without(least, needed):
-    order = SegmentOrder(first=1, last=9, tasks={})
-    assert Renewal.of(order, {0, 1}, (60, 300), least).needed == needed
 
 
 def test_an_evaluation_that_is_repeated_with_all_arrays_expects_their_digest(monkeypatch):

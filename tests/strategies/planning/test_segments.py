@@ -7,12 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_gossip.strategies import Gossip
-from flwr_gossip.strategies.planning.early_end import Renewal
 from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
-from flwr_gossip.strategies.values.order import Policy, SegmentOrder
+from flwr_gossip.strategies.values.order import Policy
 from support.apps import Crash, play, quadratic_app
 
-FREE, STANDING = Policy(), Policy(stands=True, evaluate_every=10)
+FREE = Policy()
 
 
 def ends(num_rounds, every, length, timeout_s, seconds_per_round=None, pauses=True) -> list[int]:
@@ -42,18 +41,46 @@ def test_stops_end_segments() -> None:
     assert ends(10, 4, 3, 3600.0, pauses=False) == [3, 6, 9, 10]
 
 
-def test_the_first_segment_is_short_and_later_ones_last_about_a_minute() -> None:
-    assert ends(100, None, None, 3600.0, seconds_per_round=2.0) == [
-        2,
-        32,
-        62,
-        92,
-        100,
-    ]
+def lengths(round_s: float, policy: Policy = FREE, **options) -> list[int]:
+    """Return the rounds of a long run's first segments."""
+    scheduler, found = SegmentScheduler(10**6, 3600.0, **options), []
+    for _ in range(7):
+        found.append(scheduler.last_round(sum(found) + 1, policy) - sum(found))
+        scheduler.record_duration(found[-1], found[-1] * round_s, found[-1] * round_s)
+    return found
+
+
+@pytest.mark.parametrize(
+    ("round_s", "options", "expected"),
+    [
+        (1.0, {}, [2, 4, 8, 15, 15, 15, 15]),
+        (10.0, {}, [2, 1, 1, 1, 1, 1, 1]),
+        (10.0, {"is_sparse": True}, [2, 4, 5, 5, 5, 5, 5]),
+        (50.0, {"is_sparse": True}, [2, 2, 2, 2, 2, 2, 2]),
+        (10.0, {"max_staleness": 2}, [2, 4, 8, 10, 10, 10, 10]),
+        (10.0, {"max_staleness": 10}, [2, 4, 8, 16, 20, 20, 20]),
+        (100.0, {"max_staleness": 10}, [2, 4, 6, 6, 6, 6, 6]),
+        (1.0, {"is_masked": True}, [1, 1, 1, 1, 1, 1, 1]),
+    ],
+)
+def test_segments_double_until_they_are_long_enough(round_s, options, expected) -> None:
+    assert lengths(round_s, **options) == expected
+
+
+def test_segments_grow_to_the_rounds_between_two_pauses_and_stay_there() -> None:
+    assert lengths(0.1, Policy(evaluate_every=10, pauses=True)) == [2, 4, 4, 5, 5, 10, 10]
+
+
+def test_a_false_duration_cannot_make_a_segment_exceed_a_quarter_of_the_timeout() -> None:
+    scheduler = SegmentScheduler(10**6, 1000.0)
+    for _ in range(20):
+        rounds = scheduler.last_round(1, FREE)
+        scheduler.record_duration(rounds, seconds=0.0, wall_s=10.0 * rounds)
+    assert scheduler.last_round(1, FREE) == 25
 
 
 def test_no_segment_lasts_longer_than_a_quarter_of_the_timeout() -> None:
-    assert ends(30, None, None, 80.0, seconds_per_round=2.0) == [2, 12, 22, 30]
+    assert ends(16, None, None, 40.0, seconds_per_round=2.0) == [2, 6, 11, 16]
 
 
 def test_rounds_longer_than_the_budget_go_one_by_one() -> None:
@@ -69,26 +96,13 @@ def test_rounds_longer_than_the_budget_go_one_by_one() -> None:
 
 
 def test_rounds_that_take_no_time_are_no_division_by_zero() -> None:
-    assert ends(1000, None, None, 3600.0, seconds_per_round=0.0) == [2, 1000]
+    assert ends(20, None, None, 3600.0, seconds_per_round=0.0) == [2, 6, 14, 20]
 
 
 def test_an_empty_measurement_changes_nothing() -> None:
     scheduler = SegmentScheduler(100, 3600.0)
     scheduler.record_duration(0, 1.0, 1.0)
     assert scheduler.last_round(1, FREE) == 2
-
-
-def test_the_first_evaluation_is_measured_before_a_segment_has_many() -> None:
-    assert ends(10_000, 10, None, 3600.0, 0.01, pauses=False) == [2, 11, 6011, 10_000]
-    scheduler = SegmentScheduler(10_000, 3600.0, resumed=100)
-    scheduler.record_duration(2, 0.02, 0.02)
-    assert scheduler.last_round(103, Policy(evaluate_every=10)) == 111
-
-
-def test_a_false_duration_cannot_make_a_segment_exceed_the_timeout() -> None:
-    scheduler = SegmentScheduler(10_000, 3600.0)
-    scheduler.record_duration(2, seconds=0.0, wall_s=8.0)  # at most 4 s for a round
-    assert scheduler.last_round(3, FREE) == 452
 
 
 def walls(pauses_s: list[float], round_s: float, timeout_s: float = 3600.0) -> list[float]:
@@ -107,7 +121,7 @@ def walls(pauses_s: list[float], round_s: float, timeout_s: float = 3600.0) -> l
 def test_a_long_run_loses_at_most_a_twentieth(pauses_s: list[float], round_s: float) -> None:
     found = walls(200 * pauses_s, round_s)
     assert 200 * sum(pauses_s) <= 0.05 * sum(found)
-    assert max(found) <= max(61.0, 30 * max(pauses_s))
+    assert max(found[1:]) <= max(16.0, 30 * max(pauses_s))
 
 
 def test_long_pauses_do_not_lift_the_limits() -> None:
@@ -116,7 +130,7 @@ def test_long_pauses_do_not_lift_the_limits() -> None:
 
 
 def test_one_wait_for_a_failed_node_does_not_lengthen_segments() -> None:
-    assert walls([1.0, 1.0, 1.0, 900.0, 1.0], 1.0)[-1] == 61.0
+    assert walls([1.0, 1.0, 1.0, 900.0, *8 * [1.0]], 1.0)[-1] == pytest.approx(25, abs=1)
 
 
 def test_nodes_that_drift_apart_are_no_pause() -> None:
@@ -124,50 +138,8 @@ def test_nodes_that_drift_apart_are_no_pause() -> None:
     for _ in range(20):
         rounds = scheduler.last_round(1, FREE)
         scheduler.record_duration(rounds, seconds=rounds, wall_s=1.5 * rounds)
-    assert scheduler.last_round(1, FREE) == 60
-    assert scheduler.expected_s(60) == pytest.approx(90.0)
-
-
-@pytest.mark.parametrize(
-    ("seconds", "wall_s", "timeout_s", "policy", "last"),
-    [
-        (1.0, 1.0, 3600.0, STANDING, 1202),
-        (1.0, 1.0, 1000.0, STANDING, 502),
-        (1.0, 1.0, 400.0, STANDING, 11),
-        (0.0, 8.0, 3600.0, STANDING, 452),  # a false duration
-        (0.0, 0.0, 3600.0, STANDING, 60_002),
-        (1.0, 1.0, 3600.0, Policy(stands=True, length=5), 7),
-        (1.0, 1.0, 3600.0, Policy(stands=True, by_round=True), 3),
-        (1.0, 1.0, 3600.0, Policy(stands=True, evaluate_every=500, pauses=True), 500),
-    ],
-)
-def test_a_standing_order_has_the_rounds_of_ten_minutes(
-    seconds: float, wall_s: float, timeout_s: float, policy: Policy, last: int
-) -> None:
-    scheduler = SegmentScheduler(10**6, timeout_s)
-    assert scheduler.last_round(1, STANDING) == 2
-    scheduler.record_duration(2, seconds, wall_s)
-    assert scheduler.last_round(3, policy) == last
-    assert scheduler.last_round(3, STANDING, is_short=True) == 4
-
-
-@pytest.mark.parametrize(
-    ("reached", "elapsed_s", "pauses", "is_due"),
-    [
-        (500, 290.0, False, False),
-        (501, 290.0, False, True),
-        (501, 290.0, True, False),
-        (501, 50.0, False, False),
-        (100, 300.0, True, True),
-        (998, 300.0, False, False),
-    ],
-)
-def test_a_standing_order_is_due_after_half_of_its_rounds_or_five_minutes(
-    reached: int, elapsed_s: float, pauses: bool, is_due: bool
-) -> None:
-    order = SegmentOrder(first=1, last=1000, tasks={}, pauses=pauses)
-    times_s = SegmentScheduler(10**6, 3600.0).renewal_s(STANDING)
-    assert times_s and Renewal.of(order, set(), times_s).is_due(reached, elapsed_s) == is_due
+    assert scheduler.last_round(1, FREE) == 33
+    assert scheduler.expected_s(33) == pytest.approx(49.5)
 
 
 @given(
@@ -194,18 +166,18 @@ def test_short_runs_are_one_or_two_segments(num_rounds: int) -> None:
 
 @pytest.mark.slow
 def test_one_short_segment_follows_the_loss_of_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    lengths = []
+    found, original = [], SegmentScheduler.record_duration
 
     def record(scheduler: SegmentScheduler, rounds: int, _: float, wall_s: float) -> None:
         if wall_s:  # the count of a deployment's traffic has a scheduler too, without times
-            lengths.append(rounds)
-        scheduler.seconds_per_round = 6.0  # ten rounds in a segment
+            found.append(rounds)
+        original(scheduler, rounds, 3.75 * rounds, 3.75 * rounds)  # five rounds on a ring
 
     def crash(node: int, round: int) -> None:
-        if (node, round) in ((1, 5), (2, 13)):
+        if (node, round) in ((1, 8), (2, 13)):
             raise Crash("killed")
 
     monkeypatch.setattr(SegmentScheduler, "record_duration", record)
     app = quadratic_app(before_train=crash)
     play(Gossip("ring", evaluate_every=1), app, 4, 30, grid={"max_workers": 4}, timeout=240)
-    assert lengths == [2, 10, 2, 10, 6]
+    assert found == [2, 4, 5, 2, 4, 5, 5, 3]

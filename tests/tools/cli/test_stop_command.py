@@ -77,11 +77,6 @@ def test_a_run_without_a_description_is_found(parent: Path, path: str) -> None:
     assert (folder.path / "stop").exists()
 
 
-def test_a_deployment_ends_sooner(start: Start) -> None:
-    start("now", replace(RUNNING, runtime="deployment"))
-    assert "ends after two more rounds at most. If the ServerApp cannot" in stop()[1]
-
-
 def test_the_user_names_one_of_several_active_runs(start: Start) -> None:
     code, output = stop()
     assert code == 2 and "no run is active" in output

@@ -429,7 +429,7 @@ class PlannedRounds(Rounds):
         if self._awaits_weights:
             self._awaits_weights = False
             self._loop.mix_for_pause()
-            self._loop.check_exchange()
+            self._loop.checks.check_exchange()
 
     def _add_forms(self, nodes: set[int]) -> None:
         """Record the form (array names, dtypes and shapes) of these nodes' models.

@@ -92,9 +92,14 @@ def journal_9_to_10(records: list[Json]) -> list[Json]:
     return [header | {"predates_0_15": True}, *entries]
 
 
+def journal_11_to_12(records: list[Json]) -> list[Json]:
+    """Drop the keys with which a resumed run could end the earlier run's order."""
+    return [record for record in records if record.get("type") != "caller"]
+
+
 CHECKPOINT = Format(
     "checkpoint",
-    11,
+    12,
     CheckpointError,
     {
         1: journal_1_to_3,
@@ -106,5 +111,6 @@ CHECKPOINT = Format(
         8: list,  # the new fields have defaults, but earlier releases would ignore them
         9: journal_9_to_10,
         10: list,  # the model's form and a server optimizer's settings may now change in any round
+        11: journal_11_to_12,
     },
 )

@@ -1,6 +1,6 @@
 """The section of a node's report that concerns checkpoints.
 
-A resumed run first *surveys* the nodes: it asks how far they got, to reuse their finished rounds.
+A resumed run first *surveys* the nodes: it asks which models their peers have.
 """
 
 from __future__ import annotations
@@ -26,29 +26,17 @@ class SiteProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     has_saved: bool = False
     """False if its peer has nothing that a client has saved."""
-    order: str = ""
-    """The id of the latest order in which it has trained."""
-    first: int = 0
-    """The first round of that order."""
-    last: int = 0
-    """The latest round that it has finished."""
-    can_replay: bool = True
-    """False if it lacks the outcomes of some rounds of that order."""
-    needs_all: bool = False
-    """True if its codec's state is only in memory.
-
-    An order of several rounds can then be reused only if all nodes have ended it.
-    """
-    is_at_end: bool = False
-    """True if that order has ended with round ``last``, perhaps early."""
-    has_failed: bool = False
-    """True if the training of that round has failed."""
     means: list[StoredMean] = []
     """Under the default masks, the means that its peer has, from the checkpoint's round on."""
     trained: list[int] = []
     """The rounds whose trained model its peer has."""
     ordered: list[tuple[int, int]] = []
     """The round and the number of each model that it keeps for a project's strategy."""
+
+    @property
+    def last(self) -> int:
+        """The latest round that it has finished, or 0."""
+        return max(self.trained, default=0)
 
     def has_mean(self, round: int) -> bool:
         """Return whether the node has the masked mean of a planned round."""

@@ -35,11 +35,11 @@ def stop_run(run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None
     RUN is the folder that a run prints when it starts. It can be left out if only one run is active
     in ./runs, or in $FLWR_GOSSIP_RUNS if that is set.
 
-    In a deployment, the nodes stop within two rounds, or three quick ones, if the ServerApp can
-    call their peers. Otherwise they finish the rounds that they were given; the command says how
-    long that takes. Then the run ends as after its last round: all nodes get the final model, and
-    it is evaluated and saved. A run that has not trained yet, or still searches for num_active,
-    ends at once without a model.
+    The nodes finish the rounds that they were given, which usually takes up to 15 s or one round.
+    It can take minutes on a sparse graph with slow rounds, with a large rounds_per_message, or if
+    the ServerApp cannot call the peers; the command says how long. Then the run ends as after its
+    last round: all nodes get the final model, and it is evaluated and saved. A run that has not
+    trained yet, or still searches for num_active, ends at once without a model.
 
     If the run does not end within a few seconds, the command says whom it is waiting for. An abort
     ends the ServerApp even if it hangs, frees the sites, and keeps the last checkpoint.
@@ -87,15 +87,11 @@ def _expected_end(folder: Path) -> str:
         )
     if config.strategy.get("name") == "TeleportationSearch":
         return "at once, and without a model, since it is a search."
-    when = "the rounds in progress, usually within a minute or two"
+    when = "the rounds in progress, usually within half a minute"
     if pending := read_pending(folder):
         remaining_s = pending.seconds_left(time.time())
         expected = f"in about {time_text(remaining_s)}" if remaining_s > 0 else "which is overdue"
         when = f"round {pending.last}, {expected}"
-    if config.runtime == "deployment":
-        when = (
-            f"two more rounds at most. If the ServerApp cannot call the peers, it ends after {when}"
-        )
     return f"after {when}. The final model is then evaluated and saved there."
 
 

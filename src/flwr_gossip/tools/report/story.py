@@ -11,8 +11,8 @@ removed node looks absent. Runs on a simulated network have the timeline of thei
 A model that went missing while its node kept working counts against the link. A site that was cut
 off is called unreachable, not failed.
 
-A resume is drawn from the last saved round until the new ServerApp starts, although sites may have
-trained on. Such rounds get the time of their adoption, and earlier times are interpolated.
+A resume is drawn from the last saved round until the new ServerApp starts. Earlier times are
+interpolated.
 
 A site that fell silent counts as absent from its last report on.
 """

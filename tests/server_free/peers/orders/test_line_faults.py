@@ -11,13 +11,10 @@ import pytest
 
 from flwr_gossip.server_free.errors import (
     MailboxFull,
-    OrderNotTaken,
     PeerError,
-    PeerUnreachable,
     WireError,
 )
 from flwr_gossip.server_free.peers import peer_pb2 as pb
-from flwr_gossip.server_free.peers.client import stop
 from flwr_gossip.server_free.peers.orders import channel_factory as ways
 from flwr_gossip.server_free.peers.orders import connection as line
 from flwr_gossip.server_free.peers.orders import service
@@ -256,60 +253,3 @@ async def test_a_client_must_return_from_its_fork_in_time(returns: bool) -> None
     await asyncio.sleep(service.FORK_S + service.LINGER_S + 1)
     assert bool(board.certificates()) == returns
     assert visits[0].done()
-
-
-# ----- ending a segment early
-
-
-@pytest.fixture
-def segment(monkeypatch: pytest.MonkeyPatch) -> stop.SegmentStop:
-    monkeypatch.setattr(stop, "ChannelFactory", Ways)
-    return stop.SegmentStop("t", "s", 3, 20, IDENTITY)
-
-
-def at(round: int) -> list[pb.StopReply]:
-    return [pb.StopReply(begun=round, at_work=True)]
-
-
-def two_peers(*scripts: Any) -> dict[int, Channel]:
-    return {0: Channel(Stop=in_turn(at(0))), 1: Channel(Stop=in_turn(*scripts))}
-
-
-@pytest.mark.parametrize(("begun", "last"), [(0, 3), (7, 8), (1000, 20)])
-@skipping_time
-async def test_a_segment_ends_after_a_round_that_nobody_has_begun(
-    segment: Any, begun: int, last: int
-) -> None:
-    peers = two_peers([status("UNAVAILABLE")], at(begun))
-    assert await segment.run(peers, ()) == last
-    assert [peer.requests("Stop")[-1].last for peer in peers.values()] == [last, last]
-
-
-@pytest.mark.parametrize(
-    ("answers", "error", "orders"),
-    [(0, OrderNotTaken, [(0, 0)]), (1, PeerUnreachable, [(0, 0), (30, 0), (0, 20)])],
-)
-@skipping_time
-async def test_with_a_silent_peer_nobody_stops_or_stays_held(
-    segment: Any, answers: int, error: Any, orders: Any
-) -> None:
-    peers = two_peers(*[at(7)] * answers, [])
-    with pytest.raises(error, match="node 1 did not take"):
-        await segment.run(peers, ())
-    assert [(one.hold_s, one.last) for one in peers[0].requests("Stop")] == orders
-
-
-@skipping_time
-async def test_a_peer_that_misses_the_new_end_is_named(segment: Any, caplog: Any) -> None:
-    assert await segment.run(two_peers(at(7), at(7), []), ()) == 8
-    assert "fails if it trains beyond round 8" in caplog.text
-
-
-@skipping_time
-async def test_the_sites_of_a_dead_run_are_stopped_although_one_is_down(segment: Any) -> None:
-    peers = two_peers(at(7)) | {2: Channel()}
-    recall = stop.Recall(segment, frozenset(peers), silence_s=10)
-    asyncio.get_running_loop().call_later(25, recall.end)
-    await recall.run(peers, ())
-    assert [one.last for one in peers[0].requests("Stop") if one.last] == [8]
-    assert recall.at_work == {0, 1}

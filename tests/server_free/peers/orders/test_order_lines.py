@@ -202,17 +202,16 @@ def test_a_peer_blames_the_server_app_only_if_its_relay_has_long_been_back(
     assert not is_blamed(1041)
 
 
-@pytest.mark.parametrize("is_orphan", [False, True])
-def test_a_server_app_that_dies_with_its_superlink_does_not_end_the_run(
-    stack: ExitStack, monkeypatch: pytest.MonkeyPatch, is_orphan: bool
+def test_a_server_app_that_closes_its_connections_ends_the_run(
+    stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lines, desk = open_line(stack, stack.enter_context(PeerHost()))
     monkeypatch.setattr(f"{OrderInbox.__module__}._HANG_UP_S", LONGEST_S)
-    monkeypatch.setattr(f"{OrderConnections.__module__}.FAREWELL_S", 0 if is_orphan else LONGEST_S)
-    lines.close(ends_work=not is_orphan)
+    monkeypatch.setattr(f"{OrderConnections.__module__}.FAREWELL_S", LONGEST_S)
+    lines.close()
     with desk._changed:
         assert desk._changed.wait_for(lambda: desk.is_hung_up, LONGEST_S)
-    assert (desk.ended_at == math.inf) == is_orphan
+    assert desk.ended_at < math.inf
 
 
 def test_a_lease_ends_after_its_orders_and_the_next_one_counts_anew(stack: ExitStack) -> None:

@@ -147,7 +147,7 @@ class PrivacyBudget(Budget):
     warnings: dict[str, str] = field(default_factory=dict)
 
     def recall(self) -> None:
-        """Read the count, for a report on rounds that an earlier client has trained."""
+        """Read the count, for a report on a round that an earlier client has trained."""
         self._load()
 
     def is_used_up(self) -> bool:

@@ -10,13 +10,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from logging import WARNING
+from typing import NamedTuple
 
 from flwr.app import Context, RecordDict
 from msgspec import structs
 
 from flwr_gossip.addons.resume.section import NAME, SiteSection
 from flwr_gossip.clients.outcomes import Work
-from flwr_gossip.clients.seams import RoundSaver, StateSaver
+from flwr_gossip.clients.seams import StateSaver
 from flwr_gossip.clients.session import Session, context_of, local_peer_address, named_peer
 from flwr_gossip.server_free.errors import GossipError, one_line
 from flwr_gossip.server_free.messages import Stamp
@@ -27,9 +28,15 @@ from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.platforms import this_process
 
 from .checkpoint_ref import CheckpointRef, put_checkpoint_ref, take_checkpoint_ref
-from .saved_rounds import SavedRounds
+from .progress import progress_of
 from .state_keeper import StateKeeper
 from .state_store import Snapshot
+
+
+class _Segment(NamedTuple):
+    session: Session
+    request: SegmentRequest
+    keeper: StateKeeper
 
 
 class SavedState(StateSaver):
@@ -38,7 +45,7 @@ class SavedState(StateSaver):
     def __init__(self, ctxt: Context) -> None:
         self._ctxt = ctxt
         self._ref = take_checkpoint_ref(ctxt.state)
-        self._rounds: SavedRounds | None = None
+        self._segment: _Segment | None = None
 
     def restore(self, point: EvaluationRequest | Stamp | None) -> None:
         """Restore the state for an evaluation, or for a message of the project.
@@ -68,18 +75,35 @@ class SavedState(StateSaver):
             raise
         self._save_changes()
 
-    def begin_rounds(self, session: Session, request: SegmentRequest) -> RoundSaver:
-        """Restore the state for a segment, and return the saver for its rounds."""
-        self._rounds = SavedRounds(session, request, self._ctxt.state, self._ref)
-        return self._rounds
+    def begin_segment(self, session: Session, request: SegmentRequest) -> None:
+        """Restore the state from which a segment begins."""
+        keeper = StateKeeper(session.peer_client, self._ctxt.state, self._ref)
+        keeper.go_on_from(keeper.after(request.first - 1), request.first - 1)
+        if request.first <= request.last and not request.run.local:
+            keeper.create_index()
+        self._segment = _Segment(session, request, keeper)
+
+    def save_round(self, round: int) -> None:
+        """Save the state at a real site, which may crash while the others keep its models."""
+        if self._segment and not self._segment.request.run.local:
+            self._segment.keeper.save(round, is_trained=True)
 
     def add_to(self, work: Work) -> Work:
-        """Finish saving; return ``work`` with the answer to a survey, and with any warning."""
-        if self._rounds is None:
+        """Save the state; return ``work`` with the answer to a survey, and with any warning."""
+        if self._segment is None:
             return work
-        progress = self._rounds.progress()
-        self._ref = self._rounds.close(has_failed=work.fault is not None)
-        section = SiteSection(progress=progress, warning=self._rounds.warning)
+        session, request, keeper = self._segment
+        progress = progress_of(session, keeper) if request.survey else None
+        if work.fault is None:  # else the peer may be gone
+            with suppress(GossipError):  # the work is done, and the next order meets this error
+                if request.first <= request.last:
+                    keeper.save(request.last, is_trained=True)
+                keeper.check_held()
+        ref = keeper.checkpoint_ref(session.peer, request.last)
+        # A simulated node without a state needs no context. The report has the warning.
+        is_needed = ref.entry or keeper.has_index or not request.run.local
+        self._ref = structs.replace(ref, warning="") if is_needed else None
+        section = SiteSection(progress=progress, warning=keeper.warning)
         return structs.replace(work, sections={**work.sections, NAME: section})
 
     def end_segment(self) -> None:
@@ -89,7 +113,7 @@ class SavedState(StateSaver):
     def _restore(self, peer: str, context: RunContext, round: int, return_s: float = 10.0) -> None:
         ref = self._ref
         # A replayed round has no order to train, which would have restored the state after it.
-        is_behind = ref and ref.round <= context.resumed < min(round, context.adopted)
+        is_behind = ref and ref.round <= context.resumed < min(round, context.kept_round)
         if ref and ref.is_of(context) and ref.process == this_process() and not is_behind:
             self._ref = structs.replace(ref, round=round, context=context, peer=peer)
             return
@@ -132,7 +156,7 @@ def _context_of(stamp: Stamp, ref: CheckpointRef | None) -> RunContext:
     )
     if ref and ref.is_of(context):  # the peer keeps the context of the last order
         context = ref.context
-    return replace(context, checkpoint=stamp.checkpoint, adopted=stamp.adopted)
+    return replace(context, checkpoint=stamp.checkpoint, kept_round=stamp.kept_round)
 
 
 def _has_changed(state: RecordDict, ref: CheckpointRef) -> bool:

@@ -1,9 +1,9 @@
 """Saves versions of a node's ``Context.state`` in its local peer, and restores the right one.
 
-Each version is an *entry* of an index. A state is saved before the model of its round is published,
-and counts only if that model is in the peer. So both belong to the same round, whenever the process
-dies. A resumed run either adopts (reuses) the rounds after its checkpoint or rolls them back, so
-the states for both cases are kept.
+Each version is an *entry* of an index. A state is saved after each message that has changed it, and
+at a real site before each model is published. So a site that crashes has the state of all its
+models that the others have used. A resumed run goes back to the state at its checkpoint, unless it
+takes the masked mean of the next round, so the states for both cases are kept.
 
 An entry consists of *portions* (groups of records), each in a numbered storage *slot*. If a message
 without training made it, ``Entry.checkpoint`` is the checkpoint's round at that time: a run resumed
@@ -31,12 +31,12 @@ from flwr_gossip.server_free.flower_internals.packed_records import (
     read_records,
 )
 from flwr_gossip.server_free.peers.client.connect import PeerClient
-from flwr_gossip.server_free.peers.types import Kind, ModelId
+from flwr_gossip.server_free.peers.types import Kind
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.platforms import this_process
 
 from .checkpoint_ref import CheckpointRef
-from .state_store import INDEX, NOWHERE, Entry, Index, RoundLog, Snapshot, StateStore, free_slot
+from .state_store import INDEX, NOWHERE, Entry, Index, Snapshot, StateStore, free_slot
 
 _NO_ENTRY = Entry(number=0, round=0, is_trained=False, portions=())
 
@@ -70,26 +70,22 @@ class StateKeeper:
         self.index = stored or Index()
         valid = self._valid_entries()
         if len(valid) < len(self.index.entries) or self._has_gone_back():
-            self._write_index(valid, self.index.log)
+            self._write_index(valid)
         self.index = replace(self.index, entries=valid)
-        self._current = self.newest()  # the entry from which the state descends
+        self._current = _newest(valid)  # the entry from which the state descends
         if self._ref:
             self._current = _newest(e for e in valid if e.number == self._ref.entry)
 
-    def newest(self, last: int | None = None, *, is_trained: bool = False) -> Entry:
-        """Return the newest entry, optionally only up to round ``last`` or after a local update."""
-        entries = [e for e in self.index.entries if last is None or e.round <= last]
-        return _newest(entry for entry in entries if entry.is_trained or not is_trained)
-
     def after(self, round: int) -> Entry:
-        """Return the state for an order after ``round`` that has no rounds of its own.
+        """Return the state for an order after ``round``."""
+        context, entries = self._peer_client.context, self.index.entries
+        is_early = round <= context.resumed < context.kept_round  # the kept rounds are yet to come
+        return _newest(entry for entry in entries if entry.round <= round or not is_early)
 
-        Rounds that a resumed run has yet to adopt do not count. Rounds that a node has trained
-        because it missed a stop do count, as they would without a checkpoint.
-        """
-        context = self._peer_client.context
-        # This run resumes after round `resumed`, and may adopt rounds up to `adopted`.
-        return self.newest(round if round <= context.resumed < context.adopted else None)
+    def create_index(self) -> None:
+        """Write an index even without a state, so that a resumed run can tell if it is lost."""
+        if not (self.has_index or self.index.entries):
+            self._write_index(())
 
     def go_on_from(self, entry: Entry, round: int) -> None:
         """Restore the state of ``entry`` after ``round``, unless the context has it already."""
@@ -106,15 +102,6 @@ class StateKeeper:
             self._save(round, is_trained, checkpoint=-1)
         else:  # a message that was sent during a segment is handled after it
             self._save(max(round, self._current.round), False, self._peer_client.context.checkpoint)
-
-    def save_round(self, round: int, awaited: Sequence[ModelId], rounds: RoundLog) -> None:
-        """Save the state after a training, whose model is about to be published as ``awaited``."""
-        self._add(self._snapshot(), round, True, tuple(awaited), rounds)
-
-    def confirm(self, rounds: RoundLog) -> None:
-        """Mark the model as published. To save time, this is only written with the next entry."""
-        entries = tuple(replace(entry, awaited=()) for entry in self.index.entries)
-        self.index = replace(self.index, entries=entries, log=rounds)
 
     def checkpoint_ref(self, peer: str, round: int) -> CheckpointRef:
         """Return the reference after an order up to ``round``; ``peer`` is the local address."""
@@ -140,7 +127,7 @@ class StateKeeper:
             "its peer has dropped its saved Context.state, so a resumed run may lack it. If the "
             "peer has too little memory, its log says how to raise the limit."
         )
-        self._write_index(tuple(_without(entry, lost) for entry in entries), self.index.log)
+        self._write_index(tuple(_without(entry, lost) for entry in entries))
 
     def warn(self, text: str) -> None:
         """Log the first problem, and keep it for the ServerApp."""
@@ -157,39 +144,24 @@ class StateKeeper:
             return None
 
     def _valid_entries(self) -> tuple[Entry, ...]:
-        """Return the index's entries, except for unfinished rounds and work that is repeated."""
+        """Return the index's entries, except for work that is repeated."""
         context = self._peer_client.context
-        entries = tuple(replace(e, awaited=()) for e in self.index.entries if self._is_published(e))
+        entries = self.index.entries
         if self.index.run_no == context.run_no:
             return entries
-        if self._has_gone_back():
+        if self._has_gone_back():  # the ServerApp does not repeat the messages that it has sent
             return tuple(entry for entry in entries if entry.round <= context.resumed)
-        # A resumed run repeats all messages after its checkpoint, except for the adopted rounds.
+        # A resumed run repeats all messages after its checkpoint, except for a kept round.
         return tuple(
             e
             for e in entries
-            if e.is_before(context.resumed) or (e.is_trained and e.round <= context.adopted)
+            if e.is_before(context.resumed) or (e.is_trained and e.round <= context.kept_round)
         )
 
     def _has_gone_back(self) -> bool:
-        """Return whether the same ServerApp has taken a new run number, to roll back later rounds.
-
-        It keeps its certificate then, and does not repeat the messages that it has sent itself.
-        """
-        context, ref = self._peer_client.context, self._ref
-        server = context.members.server
-        if ref is None or not server or self.index.run_no == context.run_no:
-            return False
-        return (ref.context.members.server, ref.context.run_no) == (server, self.index.run_no)
-
-    def _is_published(self, entry: Entry) -> bool:
-        """Return False if the client died before it published the model of the entry's round."""
-        if not entry.awaited or (self._ref and self._ref.entry == entry.number):
-            return True
-        # Later models may have evicted the entry's model. They prove that it was published, since a
-        # client removes an entry without a model before it publishes any other model.
-        stored = self.state_store.inventory()
-        return stored.issuperset(entry.awaited) or any(id.round > entry.round for id in stored)
+        """Return whether the same ServerApp has taken a new run number, to repeat later rounds."""
+        context = self._peer_client.context
+        return 0 <= context.first_run_no <= self.index.run_no < context.run_no
 
     def _is_ahead(self) -> bool:
         """Return whether the context is newer than all entries, as after a restart of the peer."""
@@ -220,28 +192,18 @@ class StateKeeper:
 
     def _save(self, round: int, is_trained: bool, checkpoint: int) -> None:
         snapshot = self._snapshot()
-        if snapshot and snapshot.digest != self._current.digest:
-            self._add(snapshot, round, is_trained, (), self.index.log, checkpoint)
-
-    def _add(
-        self,
-        snapshot: Snapshot | None,
-        round: int,
-        is_trained: bool,
-        awaited: tuple[ModelId, ...],
-        rounds: RoundLog,
-        made_after: int = -1,
-    ) -> None:
-        checkpoint = self._peer_client.context.checkpoint
-        retained = _needed(self.index.entries, checkpoint)
+        if snapshot and snapshot.digest == self._current.digest:
+            return
+        newest_checkpoint = self._peer_client.context.checkpoint
+        retained = _needed(self.index.entries, newest_checkpoint)
         portions = self._write_portions(snapshot, retained) if snapshot else (("unknown", NOWHERE),)
-        if is_trained:  # a node that has missed a stop has trained rounds that do not count
+        if is_trained:  # a node that was cut off may have trained rounds that do not count
             retained = tuple(entry for entry in retained if entry.round <= round)
         # The numbers go on even if the peer has lost the index.
         number = max(self.index.num_entries, self._ref.entry if self._ref else 0) + 1
-        self._current = Entry(number, round, is_trained, portions, awaited, made_after)
+        self._current = Entry(number, round, is_trained, portions, checkpoint)
         self.index = replace(self.index, num_entries=number)
-        self._write_index(_needed([*retained, self._current], checkpoint), rounds)
+        self._write_index(_needed([*retained, self._current], newest_checkpoint))
 
     def _write_portions(
         self, snapshot: Snapshot, needed: Sequence[Entry]
@@ -260,10 +222,8 @@ class StateKeeper:
             slots[portion.digest] = slot
         return tuple((p.digest, slots.get(p.digest, NOWHERE)) for p in snapshot.portions)
 
-    def _write_index(self, entries: tuple[Entry, ...], rounds: RoundLog) -> None:
-        self.index = Index(
-            self._peer_client.context.run_no, self.index.num_entries, entries, rounds
-        )
+    def _write_index(self, entries: tuple[Entry, ...]) -> None:
+        self.index = Index(self._peer_client.context.run_no, self.index.num_entries, entries)
         try:
             self.state_store.write(INDEX, [msgspec.msgpack.encode(self.index)])
         except MailboxFull as error:
@@ -286,11 +246,10 @@ def _without(entry: Entry, slots: set[int]) -> Entry:
 
 def _needed(entries: Sequence[Entry], checkpoint: int) -> tuple[Entry, ...]:
     """Return the entries that a client may still have to restore."""
-    certain = [entry for entry in entries if not entry.awaited]
     needed = {
-        _newest(entry for entry in certain if entry.is_before(checkpoint)),
-        _newest(entry for entry in certain if entry.round <= checkpoint),
-        _newest(entry for entry in certain if entry.is_trained),
-        _newest(certain),
+        _newest(entry for entry in entries if entry.is_before(checkpoint)),
+        _newest(entry for entry in entries if entry.round <= checkpoint),
+        _newest(entry for entry in entries if entry.is_trained),
+        _newest(entries),
     }
-    return tuple(entry for entry in entries if entry.awaited or entry in needed)
+    return tuple(entry for entry in entries if entry in needed)

@@ -1,4 +1,4 @@
-"""The storage of a client's checkpoints: an index, portions of states, and pages of the round log.
+"""The storage of a client's checkpoints: an index, and portions of states.
 
 Each is one message of ``Kind.STATE`` in the local peer, which serves it to nobody else. So it needs
 no folder that the ClientApp's user can write in, and it is deleted with the training. A *slot* here
@@ -28,7 +28,7 @@ from flwr_gossip.server_free.peers.inventory import from_inventory, inventory_id
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
 
 INDEX = 0
-"""The slot of the index. Portions of states have the odd slots, and pages the other even ones."""
+"""The slot of the index. Portions of states have the others."""
 
 NOWHERE = 0
 """The slot of a portion for which there was no room."""
@@ -36,14 +36,9 @@ NOWHERE = 0
 LARGE_BYTES = 1 << 20
 
 
-def page_slot(page: int) -> int:
-    """Return the slot of a page of rounds, counted from 0."""
-    return 2 + 2 * page
-
-
 def free_slot(taken: Collection[int]) -> int:
     """Return the first slot for a portion that is not ``taken``."""
-    return next(slot for slot in count(1, 2) if slot not in taken)
+    return next(slot for slot in count(1) if slot not in taken)
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,8 +93,6 @@ class Entry(msgspec.Struct, frozen=True):
     """True if it is the state after the training of ``round``, and not after a later order."""
     portions: tuple[tuple[str, Annotated[int, msgspec.Meta(ge=0)]], ...]
     """The digest and the slot of each portion."""
-    awaited: tuple[ModelId, ...] = ()
-    """The messages of the round's model, while it is not certain that they were published."""
     checkpoint: int = -1
     """The round of the run's checkpoint when a message without rounds made this state."""
 
@@ -113,19 +106,6 @@ class Entry(msgspec.Struct, frozen=True):
         return "".join(digest for digest, _ in self.portions)
 
 
-class RoundLog(msgspec.Struct, frozen=True):
-    """The rounds that the node has finished in its latest order."""
-
-    order: str = ""
-    first: int = 0
-    """The first round of that order."""
-    release: str = ""
-    """The client's release, since no other release can read the rounds; "" if some are missing."""
-    num_pages: int = 0
-    tail: tuple[tuple[int, bytes], ...] = ()
-    """The latest rounds with their outcomes. The earlier ones are on pages."""
-
-
 class Index(msgspec.Struct, frozen=True):
     """The table of contents."""
 
@@ -133,7 +113,6 @@ class Index(msgspec.Struct, frozen=True):
     num_entries: int = 0
     """The number of entries ever made."""
     entries: tuple[Entry, ...] = ()
-    log: RoundLog = RoundLog()
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,15 +6,9 @@ A checkpoint folder holds the initial model, the newest mean model, and a journa
 The training itself continues from the nodes' own models. In a deployment their peers keep these.
 
 A resume writes nothing until its settings and nodes are accepted. It then records its run number.
-The checkpoint's round and its models stay until the first new segment is saved. The rounds that the
-sites have finished since are *adopted* (reused); see :mod:`.adoption`.
+The checkpoint's round and its models stay until the first new segment is saved. The unfinished
+order is repeated; see :mod:`.registration`.
 
-- They are trained again if the new run orders another config, model or set of nodes, if most of
-  those trainings had failed, if a needed model is gone, or if ClientApps with a ``choco:`` codec
-  died in the middle of a segment. The log gives the reason. A simulation always trains them again.
-- A masked round is trained again only if no site has its mean; see :mod:`.summed_round`.
-- Sites that still train for the earlier run stop within two rounds, or three quick ones.
-  ``join_timeout`` counts only from then on.
 - A resume need not wait until Flower has noticed that the old run is dead. Peers refuse its clients
   once the new run has reached them. A call without a topology keeps the weights, the graph and the
   averages of the checkpoint.
@@ -62,6 +56,7 @@ from flwr_gossip.server_free.plans import Plan, turns_of, with_turns
 from flwr_gossip.server_free.runs.events import Event
 from flwr_gossip.server_free.runs.ignore_files import hide_output
 from flwr_gossip.server_free.runs.writer import RunFolder
+from flwr_gossip.server_free.sections.secure_sums import RepeatedSums
 from flwr_gossip.server_free.support.logs import log, sanitize, warn_once
 from flwr_gossip.server_free.support.names import node_name
 from flwr_gossip.server_free.support.versions import plugin_version
@@ -85,7 +80,6 @@ from flwr_gossip.strategies.values.summed_round import SummedRound
 
 from .journal import (
     Abandoned,
-    Caller,
     Entry,
     Resumption,
     RunHeader,
@@ -115,6 +109,8 @@ class Checkpoint:
         The earlier run in the folder.
     round : int
         The last round from which a run can be resumed.
+    has_states : bool
+        False if the release that wrote it did not save ``Context.state``.
     is_unattended : bool
         True under ``flwr-gossip run``: nobody is there to resume again after a refusal.
     """
@@ -124,6 +120,7 @@ class Checkpoint:
         self.is_unattended = is_unattended
         self.saved: SavedRun | None = None
         self.round = 0
+        self.has_states = True
         self.saves_states = True  # until a site reports that its Context.state is at risk
         self._journal = Journal(folder / _JOURNAL)
         self._upgraded: list[Record] = []  # the records, if the journal has an older format
@@ -131,13 +128,13 @@ class Checkpoint:
         self._events: tuple[Event, ...] = ()  # those that are not written yet
         self._members = Members()  # as last written
         self._plan: Plan | None = None  # likewise
-        self._caller: Caller | None = None  # likewise
         self._run_no = 0  # likewise
         self._warned: set[str] = set()
         if self._journal.records:
             records = self._in_current_format(self._journal.records)
             self.saved = read_run(folder, records, (folder / _JOURNAL).stat().st_mtime)
             self.round = self.saved.state.last
+            self.has_states = int(self._journal.records[0]["format"]) >= FIRST_WITH_STATES
             self._members = self.saved.state.members
 
     def begin(self, strategy: str, spec: RunSpec, plan: Plan, members: Sequence[Member]) -> None:
@@ -165,14 +162,13 @@ class Checkpoint:
         even if a run dies before its first segment ends.
         """
         run_no = saved.run_no + 1
-        lacks_states = int(self._journal.records[0]["format"]) < FIRST_WITH_STATES
         with self._required():
             delete_unfinished(self.folder)
             if self._upgraded:
                 self._journal.replace(self._upgraded)
             self._append(Resumption(run_no))
         self._run_no = run_no
-        if lacks_states and saved.header.run.get("private"):
+        if not self.has_states and saved.header.run.get("private"):
             text = (
                 "The release that wrote this checkpoint did not save the private layers, so these "
                 "start from their initial values again: allow some rounds to train them."
@@ -180,27 +176,25 @@ class Checkpoint:
             log(WARNING, text)
         return run_no
 
-    def go_back(self) -> int:
+    def go_back(self, repeated_sums: RepeatedSums | None = None) -> int:
         """Roll back the unfinished order; return the run number that makes the peers drop it."""
         with self._required():
             (self.folder / SUMMED_ROUND).unlink(missing_ok=True)
-            self._append(Abandoned())
+            self._append(Abandoned(repeated_sums))
             self._append(Resumption(self._run_no + 1))
         self._run_no += 1
         return self._run_no
 
-    def abandon_order(self) -> None:
-        """Let a resumed run train the current segment again, after an error or a change of form."""
-        with suppress(OSError):  # that error, or the segment's own, is the one to report
-            self._append(Abandoned())
-
     def write_ahead(self, record: SummedRound) -> None:
         """Save the record of a round with masked sums, if a resumed run could replay it."""
-        if merged(ModelChange, self._unsaved).reshaped:  # the checkpoint has the former form
-            self.abandon_order()
-        elif record.round == self.round + 1:
+        if record.round == self.round + 1 and not self._has_former_form:
             with suppress(OSError):  # the segment's end meets the same error, and reports it
                 write_round(self.folder, record, self._unsaved)
+
+    @property
+    def _has_former_form(self) -> bool:
+        """True if the model has changed its form since, so that a resume could read no new mean."""
+        return merged(ModelChange, self._unsaved).reshaped is not None
 
     def weigh_equally(self) -> None:
         """Correct the header of a run whose strategy turns out to take a plain mean."""
@@ -208,16 +202,6 @@ class Checkpoint:
             header, *entries = Journal(self.folder / _JOURNAL).records
             header["run"]["weighting"] = EQUAL
             self._journal.replace([header, *entries])
-
-    def note_caller(self, spec: RunSpec, members: Sequence[Member]) -> None:
-        """Record this run's credentials and its peers' addresses, if they have changed."""
-        key, certificate = (pem.decode() for pem in spec.identity)
-        peers = tuple(member.join_reply for member in members)
-        caller = Caller(spec.training, spec.run_no, key, certificate, peers)
-        if caller != self._caller:
-            with suppress(OSError):  # the segment's outcome meets the same error, and reports it
-                self._append(caller)
-                self._caller = caller
 
     def add(self, change: Change) -> None:
         """Buffer a change, and write all changes of a segment in one line when it ends.
@@ -242,6 +226,8 @@ class Checkpoint:
             case ProgressChange() if change.order:
                 with suppress(OSError):  # the segment's end meets the same error, and reports it
                     self._append(SavedOrder.of(change.order))
+                    if self._has_former_form:
+                        self._append(Abandoned())
             case ProgressChange() if change.reached:
                 with suppress(OSError):  # its time tells a resumed run how long this one has lived
                     (self.folder / _JOURNAL).touch()

@@ -2,7 +2,7 @@
 
 The first line describes the run. Each segment adds its order before the nodes get it, and its
 outcome afterwards. Events and changes of the members have lines too, and so has each run that
-resumes the training. In a deployment, each run also notes how it calls the peers.
+resumes the training.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from flwr_gossip.server_free.runs.events import Event
 from flwr_gossip.server_free.runs.verdict import Verdict
 from flwr_gossip.server_free.schedules import Batches, Turns
 from flwr_gossip.server_free.sections.model_orders import ModelAtNodes, Update
-from flwr_gossip.server_free.sections.secure_sums import SharedNoise
+from flwr_gossip.server_free.sections.secure_sums import RepeatedSums, SharedNoise
 from flwr_gossip.strategies.results import (
     METRICS,
     LateUpdate,
@@ -296,25 +296,14 @@ class SavedEvents(msgspec.Struct, tag="events"):
     events: tuple[Event, ...]
 
 
-class Caller(msgspec.Struct, frozen=True, tag="caller"):
-    """The credentials and addresses with which a later run can end this run's order at the peers.
+class Abandoned(msgspec.Struct, tag="abandoned", omit_defaults=True):
+    """A marker that no run may take a masked mean from the orders since the last segment."""
 
-    The key only signs such orders. It gives no access to a model.
-    """
-
-    training: str
-    run_no: int
-    key: str
-    certificate: str
-    peers: tuple[JoinReply, ...]
-    """By node number."""
+    repeated_sums: RepeatedSums | None = None
+    """Set if their sums may be repeated only with the same sites."""
 
 
-class Abandoned(msgspec.Struct, tag="abandoned"):
-    """A marker that no run may reuse the rounds that the sites trained since the last segment."""
-
-
-Entry = SavedOrder | SavedSegment | SavedEvents | Resumption | Members | Caller | Abandoned
+Entry = SavedOrder | SavedSegment | SavedEvents | Resumption | Members | Abandoned
 """A line after the first one."""
 
 

@@ -128,7 +128,7 @@ class EarlierRun(Resuming):
             first_rounds=first_rounds,
             differences=differences,
             last=saved.state.last,
-            furthest=(saved.unfinished or saved.state).last,
+            furthest=saved.furthest,
             loaded=_round_of(initial, saved),
         )
         # Without that option, flwr-gossip run has resumed an app that it knows to be unchanged.
@@ -211,18 +211,18 @@ class EarlierRun(Resuming):
             _wrap_up(strategy, grid, arguments, saved, training)
         return state.result
 
-    def roster(self, grid: Grid, settings: Settings, timeout_s: float) -> Roster | None:
+    def roster(self, grid: Grid, settings: Settings) -> Roster | None:
         """Wait for the nodes of the earlier run, if there is one."""
         if not (self._checkpoint and self._saved):
             return None
-        return self._saved.restore_roster(grid, settings, timeout_s, self._checkpoint.is_unattended)
+        return self._saved.restore_roster(grid, settings, self._checkpoint.is_unattended)
 
-    def continued(self, spec: RunSpec, num_rounds: int) -> RunSpec:
+    def continued(self, spec: RunSpec) -> RunSpec:
         """Return ``spec``, adapted to continue the earlier run."""
         checkpoint, saved = self._checkpoint, self._saved
         if checkpoint is None or saved is None:
             return spec
-        run_no, order = checkpoint.begin_resumed(saved), saved.adoptable
+        run_no = checkpoint.begin_resumed(saved)
         spec = replace(
             spec,
             initial=InitialModel.of(
@@ -233,8 +233,10 @@ class EarlierRun(Resuming):
             ),
             training=saved.header.training,
             resumed=saved.state.last,
-            adopted=order.last if order and order.last <= num_rounds else 0,
+            kept_round=saved.kept.last if saved.kept else 0,
+            repeated_sums=saved.repeated_sums,
             run_no=run_no,
+            first_run_no=run_no,
             whole_models=saved.header.whole_models,
             one_part_each=saved.header.one_part_each,
         )

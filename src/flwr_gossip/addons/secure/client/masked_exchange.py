@@ -52,7 +52,7 @@ class MaskedGroup:
         context, slots = self.means.peer_client.context, holders(self.plan, round)
         # Other nodes have finished this round for an earlier run. A second sum, without them,
         # would differ from theirs by their updates.
-        if round <= context.adopted:
+        if round <= context.kept_round:
             return self._stored_mean(ModelId(round, slots[context.node], context.node), training)
         weight = training.examples if self.means.options.weighted_by else 1.0
         own = None if training.rounded else Lack.NOTHING

@@ -87,6 +87,8 @@ class MaskedMeans:
         """
         label = digest(round, term.lengths(self.options.roles), seal)
         params = replace(SumParams.of_mean(frozenset(nodes)), label=label, seal=seal)
+        if self.options.masks:
+            params = replace(params, bound_to=self.options.masks.bound_to(round))
         transport = replace(self._transport(round, Purpose.UPDATE), given_up=self.given_up)
         if send_part:
             transport = replace(transport, on_sum=lambda part: send_part(pack_part(part)))

@@ -14,7 +14,6 @@ from flwr.app import Message, MessageType, MetricRecord, RecordDict
 from flwr_gossip.server_free.messages import MissingModel
 from flwr_gossip.server_free.peers.types import FAILED
 from flwr_gossip.server_free.sections.secure_sums import SUM_SKIPPED
-from flwr_gossip.strategies.nodes.interims import EndedRounds
 from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.seams import AddOn, Aggregate
 from flwr_gossip.strategies.values.order import Order, SegmentOrder
@@ -55,10 +54,6 @@ class SecureRun(AddOn):
         if classes != state.participation:
             summed.append(SecureChange(participation=classes))
         return summed
-
-    def read_rounds(self, state: RunState, ended: EndedRounds) -> Outcome:
-        """Return the sums of rounds that have ended in the middle of a segment."""
-        return self._sums.trainings(state.result, ended.sums)
 
     def explain(
         self, state: RunState, missing: Sequence[MissingModel], outcome: Outcome

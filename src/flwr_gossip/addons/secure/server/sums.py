@@ -64,7 +64,7 @@ class SumWatch:
     _refused: set[int] = field(default_factory=set)  # the rounds whose training a site has refused
 
     def trainings(self, result: GossipResult, reported: Reported) -> Outcome:
-        """Log and return the sums not yet in ``result``, which has the interim reports' sums."""
+        """Log and return the sums that are not in ``result`` yet."""
         new = [round for round in sorted(reported) if round not in result.secure_sums]
         sums = {round: _combined(reported[round]) for round in new}
         events = []

@@ -185,10 +185,10 @@ class DirectedSteps:
     def end_training(self) -> None:
         """Close the training after the caller has added metrics; raise if the run cannot go on."""
         sent, self._sent = self._sent, None
-        self._loop.check_nodes(lambda: self.serve(sent) if sent else None)
+        self._loop.checks.check_nodes(lambda: self.serve(sent) if sent else None)
         self._loop.end_training()
         if not self._run.state.is_over:  # else `finish` does, when the last mean has been computed
-            self._loop.check_exchange()
+            self._loop.checks.check_exchange()
 
     def mean(self, round: int, weights: Mapping[int, float], names: Names) -> ModelAtNodes | None:
         """Return the recipe for the mean of the latest round's replies, with ``weights`` by slot.
@@ -279,8 +279,8 @@ class DirectedSteps:
         run, roster = self._run, self._run.roster
         readmit(run)  # nodes that have returned get the model too
         self.serve(ref)
-        self._loop.check_trained()  # the last sum comes after the last training
-        self._loop.check_exchange()
+        self._loop.checks.check_trained()  # the last sum comes after the last training
+        self._loop.checks.check_exchange()
         # Not earlier: the peers must not treat a late node as absent while its update is read.
         self._check_late()
         # A node has diverged if lost transfers have left it with another average.

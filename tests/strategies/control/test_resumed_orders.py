@@ -1,14 +1,12 @@
-"""A resumed run adopts what the sites have finished, goes back if it cannot, or refuses."""
+"""A resumed run repeats the unfinished order from the state that it began with, or refuses."""
 
 from __future__ import annotations
 
-import re
-import time
+import random
 from collections import Counter
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import cache
-from itertools import accumulate
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,22 +16,19 @@ from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.addons.privacy.client import budget as privacy
-from flwr_gossip.addons.resume.client import saved_rounds
-from flwr_gossip.addons.resume.server import adoption
-from flwr_gossip.addons.resume.server import previous_order as earlier_order
+from flwr_gossip.addons.resume.client import saved_state
+from flwr_gossip.addons.resume.server import registration
 from flwr_gossip.addons.resume.server.checkpoint import Checkpoint
 from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, PeerError
-from flwr_gossip.server_free.peers.client.stop import Recall
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
-from flwr_gossip.server_free.runs.reader import REMOVED
-from flwr_gossip.server_free.support.logs import size_text
+from flwr_gossip.server_free.runs.reader import REMOVED, STOP
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.strategies.control.grid import Stopwatch
 from flwr_gossip.strategies.nodes import joining
-from support.apps import Crash, initial, to_vector
-from support.patience import wait_until
+from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
+from support.apps import Crash
 from support.stateful_sites import Killed, Sites, assert_same, deployed_sites, mortal
 
 pytestmark = [
@@ -84,11 +79,13 @@ def join_by(clock: Callable[[], float], monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(joining, "_gather", gather_by_clock)
 
 
-@pytest.mark.parametrize(("name", "last"), [("teleportation", 7), ("callback", 5), ("averages", 5)])
-def test_after_a_blackout_only_rounds_in_progress_are_trained_again(
+@pytest.mark.parametrize(
+    ("name", "last"),
+    [("ring", 7), ("choco", 7), ("teleportation", 7), ("callback", 5), ("averages", 5)],
+)
+def test_after_a_blackout_only_the_unfinished_order_is_trained_again(
     name: str, last: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(saved_rounds, "PAGE_BYTES", 1)
     monkeypatch.setattr(parts, "MIN_PART_BYTES", 8)  # so exact means are computed in parts
     monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
     make, folder = MAKERS[name], tmp_path / "run"
@@ -96,57 +93,38 @@ def test_after_a_blackout_only_rounds_in_progress_are_trained_again(
     with deployed_sites(NODES, stores=tmp_path) as sites:
         # In round 5, one node has yet to train from the average that the others have taken.
         sites.blackout(make(checkpoint=folder), last + 1, expected.plan.active(last)[0], last)
-    finished = sites.trained
     with deployed_sites(NODES, stores=tmp_path) as sites:
         result = sites.start(make(resume=folder), last + 1)
     assert_same(result, expected)
-    for node, round in finished & sites.trained:  # it died before it could publish that model
-        assert round == max(t for other, t in finished if other == node) > 4
+    assert min(round for _, round in sites.trained) == 5
 
 
-def test_the_log_has_the_traffic_of_adopted_rounds(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("name", ["Gossip", "Teleportation", "masked"])
+@pytest.mark.parametrize("event", ["killed", "stopped"])
+def test_a_run_that_ends_in_a_random_round_goes_on_to_the_digest_of_an_unbroken_one(
+    event: str, name: str, seed: int, tmp_path: Path
 ) -> None:
-    with deployed_sites(NODES, stores=tmp_path) as sites:
-        sites.blackout(ring(checkpoint=tmp_path / "run"), ROUNDS, 0, 7)
-    caplog.clear()
-    with deployed_sites(NODES, stores=tmp_path) as sites, caplog.at_level("INFO", "flwr"):
-        sites.start(ring(resume=tmp_path / "run"), ROUNDS)
-    rows = re.findall(r" (\d)/8 .* ([\d.]+) kB ", caplog.text)
-    kilobytes = {int(round): float(text) for round, text in rows}
-    assert list(kilobytes) == [4, 6, 8]
-    # All rounds but the first fetch the same amount, so the ratio is at least 5 to 3.
-    assert 1.65 * kilobytes[4] < kilobytes[6] < kilobytes[8]
+    def make(**options: Any) -> Any:
+        options |= {"private": ["b"]}
+        if name == "masked":
+            return serverless(FedAvg(fraction_evaluate=0.0), **options)
+        options |= {"fraction_evaluate": 0.0}  # these change the state, and a stop adds one
+        return Gossip(**options) if name == "Gossip" else Teleportation(2, seed=0, **options)
 
+    def end(node: int, round: int) -> None:
+        if round == last:
+            is_dead.set() if event == "killed" else (tmp_path / "run" / STOP).touch()
 
-@pytest.mark.parametrize("is_finished", [False, True])
-def test_each_adopted_round_has_its_own_traffic_in_the_log(
-    is_finished: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """The nodes replay their turns at once, and these have fetched different amounts."""
-
-    def make(**options: Any) -> Teleportation:
-        return Teleportation(2, "ring", evaluate_every=1, rounds_per_message=ROUNDS, **options)
-
-    plan = make().plan(NODES, ROUNDS)
-    with deployed_sites(NODES) as sites:
-        if is_finished:
-            with mortal(lambda step: step == "after training 1"), pytest.raises(Killed):
-                sites.start(make(checkpoint=tmp_path), ROUNDS)
-        else:
-            sites.blackout(make(checkpoint=tmp_path), ROUNDS, plan.active(7)[0], 7)
-        caplog.clear()
-        with caplog.at_level("INFO", "flwr"):
-            sites.start(make(resume=tmp_path), ROUNDS)
-    assert "Adopting what the sites have finished" in caplog.text
-    fetches = [
-        sum(reader != holder for reader in plan.active(t) for holder in plan.active(t - 1))
-        for t in range(2, 7)
-    ]
-    assert len(set(fetches)) > 1
-    size = to_vector(initial("float64")).nbytes
-    expected = [size_text(size * count) for count in accumulate([0, *fetches])]
-    assert re.findall(r" [1-6]/8 .* ([\d.]+ k?B) ", caplog.text) == expected
+    rounds, last = 20, random.Random(f"{event} {name} {seed}").randint(1, 14)
+    with deployed_sites(NODES, own_key=True, before_train=end) as sites:
+        with mortal(lambda _: False) as is_dead, suppress(Killed):
+            sites.start(make(folder=tmp_path / "run", checkpoint=tmp_path / "saved"), rounds)
+        assert is_dead.is_set() == (event == "killed")
+        sites.before_train, sites.trained = lambda node, round: None, Counter()
+        result = sites.start(make(resume=tmp_path / "saved"), rounds)
+    assert sites.trained
+    assert result.digest == Sites(NODES).start(make(), rounds).digest
 
 
 def test_a_resumed_run_may_die_in_the_same_order(tmp_path: Path) -> None:
@@ -155,19 +133,7 @@ def test_a_resumed_run_may_die_in_the_same_order(tmp_path: Path) -> None:
         sites.blackout(ring(resume=tmp_path), 5, 2, 4)
         sites.trained = Counter()
         assert_same(sites.start(ring(resume=tmp_path), 5), unbroken("ring", 5))
-    assert min(round for _, round in sites.trained) >= 2
-    assert (2, 3) not in sites.trained
-
-
-def test_a_codec_whose_state_is_lost_goes_back_to_the_checkpoint(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    caplog.set_level("INFO", "flwr")
-    with deployed_sites(NODES) as sites:
-        sites.blackout(MAKERS["choco"](checkpoint=tmp_path), ROUNDS, 0, 7)
-        assert_same(sites.start(MAKERS["choco"](resume=tmp_path), ROUNDS), unbroken("choco"))
-    assert earliest_again(sites) == 5
-    assert "after round 4 are trained again, since the state of the codec" in caplog.text
+    assert len(sites.trained) == NODES * 5
 
 
 @pytest.mark.parametrize("name", ["ring", "callback"])
@@ -180,25 +146,7 @@ def test_another_config_is_trained_from_the_state_before(name: str, tmp_path: Pa
     assert earliest_again(sites) == 1
 
 
-def test_the_log_names_the_node_whose_absence_repeats_a_round(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    class WithoutLast(FedAvg):
-        def configure_train(self, *arguments: Any) -> Any:
-            messages = super().configure_train(*arguments)
-            return sorted(messages, key=lambda one: one.metadata.dst_node_id)[:count]
-
-    caplog.set_level("INFO", "flwr")
-    with deployed_sites(NODES) as sites:
-        count = NODES
-        with mortal(lambda step: step == "after training 1"), pytest.raises(Killed):
-            sites.start(serverless(WithoutLast(), checkpoint=tmp_path), 1)
-        count = NODES - 1
-        sites.start(serverless(WithoutLast(), resume=tmp_path), 1)
-    assert "trained again, since they were begun with node 3, which this run" in caplog.text
-
-
-def test_failed_trainings_are_not_adopted_once_the_app_is_corrected(tmp_path: Path) -> None:
+def test_failed_trainings_are_repeated_once_the_app_is_corrected(tmp_path: Path) -> None:
     with deployed_sites(NODES, before_train=lambda node, round: 1 / 0) as sites:
         with pytest.raises(NoNodesLeft):
             sites.start(ring(checkpoint=tmp_path), 5)
@@ -206,7 +154,9 @@ def test_failed_trainings_are_not_adopted_once_the_app_is_corrected(tmp_path: Pa
         assert_same(sites.start(ring(resume=tmp_path), 5), unbroken("ring", 5))
 
 
-def test_a_node_that_the_others_have_left_behind_returns_with_its_state(tmp_path: Path) -> None:
+def test_a_node_that_crashed_in_the_unfinished_order_takes_part_in_its_repetition(
+    tmp_path: Path,
+) -> None:
     def crash(node: int, round: int) -> None:
         if (node, round) == (1, 2):
             raise Crash("killed")
@@ -214,23 +164,32 @@ def test_a_node_that_the_others_have_left_behind_returns_with_its_state(tmp_path
     with deployed_sites(NODES, before_train=crash) as sites:
         with mortal(lambda step: step.startswith("before line segment")), pytest.raises(Killed):
             sites.start(ring(checkpoint=tmp_path), ROUNDS)
-        result = sites.start(ring(resume=tmp_path), ROUNDS)
-    assert sites.twice() == []
-    assert result.failures == {1: ["the others went on without it before the run was resumed"]}
-    assert {one.holder for one in result.missing_models} == {1}
-    later = sorted(round for node, round in sites.trained if node == 1)[1:]
-    assert [sites.steps[1, round] for round in later] == list(range(1, len(later) + 1))
+        sites.before_train = lambda node, round: None
+        assert_same(sites.start(ring(resume=tmp_path), ROUNDS), unbroken("ring"))
 
 
-def test_adopted_rounds_count_in_the_privacy_budget(tmp_path: Path, monkeypatch: Any) -> None:
+def test_a_node_that_crashes_within_an_order_has_the_state_of_its_published_models(
+    tmp_path: Path,
+) -> None:
+    def crash(node: int, round: int) -> None:
+        if (node, round) == (1, 4):
+            raise Crash("killed")
+
+    with deployed_sites(NODES, before_train=crash) as sites:
+        sites.start(ring(checkpoint=tmp_path), 16)
+    rounds = sorted(round for node, round in sites.trained if node == 1)
+    assert rounds[:3] == [1, 2, 3] and rounds[3] > 4
+    assert [sites.steps[1, round] for round in rounds] == list(range(len(rounds)))
+
+
+def test_repeated_rounds_count_again_for_epsilon(tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.setattr(privacy, "total_epsilon", lambda _, rounds: float(sum(rounds.values())))
     noise = {"dp-noise-multiplier": 1.0, "dp-sample-rate": 0.05, "dp-steps": 20}
     with deployed_sites(3, more_metrics=noise) as sites:
-        expected = Sites(3, more_metrics=noise).start(ring(), 3).privacy
         with mortal(lambda step: step.startswith("before line segment")), pytest.raises(Killed):
-            sites.start(ring(checkpoint=tmp_path), 3)
-        assert sites.start(ring(resume=tmp_path), 3).privacy == expected
-    assert [one.epsilon for one in expected.values()] == [{"Opacus": 3.0}] * 3
+            sites.start(ring(checkpoint=tmp_path), 5)
+        result = sites.start(ring(resume=tmp_path), 5)
+    assert result.epsilon["Opacus"] == dict.fromkeys(range(3), 4.0 + 5.0)
 
 
 @pytest.mark.parametrize("fate", ["is away", "has lost its peer"])
@@ -255,81 +214,50 @@ def test_a_site_that_cannot_report_on_the_first_order_has_no_finite_epsilon(
         else:
             sites.hosts[1] = stack.enter_context(PeerHost())
         result = sites.start(ring(resume=tmp_path), 1)
-    assert result.epsilon["Opacus"] == {0: 1.0, 1: float("inf"), 2: 1.0}
+    assert result.epsilon["Opacus"] == {0: 2.0, 1: float("inf"), 2: 2.0}
 
 
 def test_an_unattended_resume_asks_a_site_again(tmp_path: Path, monkeypatch: Any) -> None:
-    errors, progress = [PeerError("it is restarting")], saved_rounds.SavedRounds.progress
+    errors, progress = [PeerError("it is restarting")], saved_state.progress_of
 
-    def fail_once(saved: Any) -> Any:
-        if saved._request.node == 0 and errors:
+    def fail_once(session: Any, keeper: Any) -> Any:
+        if session.peer_client.context.node == 0 and errors:
             raise errors.pop()
-        return progress(saved)
+        return progress(session, keeper)
 
     with deployed_sites(2) as sites:
         with mortal(lambda step: step.startswith("before line segment")), pytest.raises(Killed):
             sites.start(ring(checkpoint=tmp_path), 1)
         init = Checkpoint.__init__
         monkeypatch.setattr(Checkpoint, "__init__", lambda self, path, _: init(self, path, True))
-        monkeypatch.setattr(saved_rounds.SavedRounds, "progress", fail_once)
-        monkeypatch.setattr(adoption, "time", SimpleNamespace(sleep=lambda _: None))
+        monkeypatch.setattr(saved_state, "progress_of", fail_once)
+        monkeypatch.setattr(registration, "time", SimpleNamespace(sleep=lambda _: None))
         result = sites.start(ring(resume=tmp_path), 1)
-    assert (errors, sites.twice(), result.missing_models) == ([], [], [])
+    assert (errors, result.missing_models) == ([], [])
     assert result.digest == Sites(2).start(ring(), 1).digest
 
 
-def test_the_earlier_order_is_ended_and_waited_for(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+def test_a_site_that_finishes_the_earlier_order_is_waited_for(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """All nodes end with the same round, so even a codec with a state can go on from there."""
-    caplog.set_level("INFO", "flwr")
-    make, late_looks = MAKERS["choco"], []
-    expected = unbroken("choco", 5)
-
     def clock() -> float:
-        """Let far more than join_timeout pass while the sites finish."""
-        if "end after round 3" not in caplog.text:
-            return time.monotonic()
-        late_looks.append(True)
-        return time.monotonic() + 10_000
+        """Let join_timeout pass at each look."""
+        looks.append(True)
+        return 1000.0 * len(looks)
 
-    def work_on(node: int, round: int) -> None:
-        if round == 2:
-            is_dead.set()
-            wait_until(lambda: len(late_looks) > 6)
-
-    def is_free(node: int) -> bool:
-        trainings = sites.hosts[node].mailbox.trainings
-        return not any(map(trainings.is_at_work, trainings.states))
-
-    with deployed_sites(NODES, before_train=work_on) as sites, sites.grid() as earlier:
-        with mortal(lambda _: False) as is_dead, pytest.raises(Killed):
-            make(checkpoint=tmp_path).start(earlier, initial("float64"), 5, timeout=1000)
-        wait_until(lambda: all((node, 2) in sites.steps for node in range(NODES)))
-        freed: set[int] = set()
-        sites.is_connected = lambda node: node in freed or (is_free(node) and not freed.add(node))
+    looks: list[bool] = []
+    monkeypatch.setattr(SegmentScheduler, "expected_s", lambda *_: 600.0)
+    with deployed_sites(NODES) as sites:
+        with mortal(lambda step: step == "after training 5"), pytest.raises(Killed):
+            sites.start(ring(checkpoint=tmp_path), ROUNDS)
         join_by(clock, monkeypatch)
-        result = sites.start(make(resume=tmp_path), 5)
-    assert "Adopting what the sites have finished of rounds 1 to 3." in caplog.text
-    assert_same(result, expected)
-    assert sites.twice() == []
-
-
-def test_a_call_for_the_earlier_order_that_hangs_does_not_hold_up_the_run(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(Recall, "end", lambda _: None)
-    monkeypatch.setattr(earlier_order, "_CLOSE_S", 0.01)
-    with deployed_sites(2) as sites:
-        with mortal(lambda step: step.startswith("before line segment")), pytest.raises(Killed):
-            sites.start(ring(checkpoint=tmp_path), 1)
-        assert_same(sites.start(ring(resume=tmp_path), 1), Sites(2).start(ring(), 1))
-    assert "for the earlier run did not end in 0.01 s" in caplog.text
+        sites.is_connected = lambda node: node != 2 or len(looks) > 30
+        assert_same(sites.start(ring(resume=tmp_path), ROUNDS), unbroken("ring"))
 
 
 @pytest.mark.parametrize("name", ["FedAvg", "callback"])
 def test_it_refuses_if_the_peers_lack_most_of_the_weight(name: str, tmp_path: Path) -> None:
-    """One site of four has most examples. The refusal loses none of the finished rounds."""
+    """One site of four has most examples. The refusal leaves the run resumable."""
     make, folder, rounds = MAKERS[name], tmp_path / "run", 6 if name == "FedAvg" else 2
     with deployed_sites(NODES, examples=lambda node: 88 if node == 2 else 4) as sites:
         expected = Sites(NODES, examples=sites.examples).start(make(), rounds)
@@ -342,7 +270,6 @@ def test_it_refuses_if_the_peers_lack_most_of_the_weight(name: str, tmp_path: Pa
         assert_same(sites.start(make(resume=folder), rounds), expected)
     assert "at node 2 (partition-id 2), with 88 % of the weight" in str(refusal.value)
     assert "--store DIR" in str(refusal.value)
-    assert sites.twice() == []
 
 
 def test_it_refuses_or_waits_if_the_sites_with_most_of_the_weight_are_away(

@@ -1,11 +1,10 @@
-"""Long segments over leases: rounds are reported as they end, and the order can change."""
+"""Orders over leases: rounds are reported as they end, and members change between two orders."""
 
 from __future__ import annotations
 
 import random
 from collections import Counter
 from contextlib import nullcontext
-from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from threading import Event
@@ -16,10 +15,10 @@ import pytest
 from flwr.app import ConfigRecord, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
-from flwr_gossip.clients.lease import reporter
+from flwr_gossip.clients.lease import reporter, run_watch, serving
 from flwr_gossip.server_free.connectivity.quorum import PauseState
 from flwr_gossip.server_free.errors import NoNodesLeft, RosterError
-from flwr_gossip.server_free.messages import RECORD, MissingModel
+from flwr_gossip.server_free.messages import RECORD
 from flwr_gossip.server_free.messages.reports import (
     EvaluationFacts,
     PauseReport,
@@ -31,9 +30,7 @@ from flwr_gossip.server_free.runs.display import RunProgress
 from flwr_gossip.server_free.runs.reader import METRICS, REMOVED, Tail
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
-from flwr_gossip.strategies.control.machine import lease_config as terms
 from flwr_gossip.strategies.nodes import arrivals
-from flwr_gossip.strategies.runtimes.deployment import Deployment
 from support.apps import (
     Calls,
     Crash,
@@ -54,6 +51,7 @@ NODES, ROUNDS = 3, 9
 PATIENCE_S = 100.0
 X0 = initial("float64")
 ONE_SEGMENT = {"rounds_per_message": ROUNDS, "evaluate_every": 2}
+TWO_SEGMENTS = {"rounds_per_message": 5, "evaluate_every": 2}
 
 
 class Sites(InProcessGrid):
@@ -207,8 +205,8 @@ def test_an_invalid_interim_report_changes_no_metric(report: Any, monkeypatch: A
     assert losses == pytest.approx([round + 4 / 3 for round in (1, 2, 3)])
 
 
-def test_a_crashed_node_keeps_its_metrics_and_returns_at_once(
-    tmp_path: Path, shortened: Event
+def test_a_crashed_node_keeps_its_metrics_and_returns_with_the_next_order(
+    tmp_path: Path, node_waits: Event
 ) -> None:
     calls = Calls()
 
@@ -217,9 +215,9 @@ def test_a_crashed_node_keeps_its_metrics_and_returns_at_once(
             wait_until(lambda: read_run(tmp_path).last_round == 2)
             raise Crash("killed")
         if round == 4:
-            assert shortened.wait(PATIENCE_S)
+            assert node_waits.wait(PATIENCE_S)
 
-    result = train(Gossip("complete", folder=tmp_path, **ONE_SEGMENT), crash, calls=calls)
+    result = train(Gossip("complete", folder=tmp_path, **TWO_SEGMENTS), crash, calls=calls)
     assert segments(tmp_path) == [(1, 5), (6, ROUNDS)]
     assert [round for node, round in calls.trained if node == 2] == [1, 2, 6, 7, 8, 9]
     losses = {t: one["loss"] - t for t, one in result.train_metrics_clientapp.items()}
@@ -248,7 +246,7 @@ def test_a_node_is_shown_as_back_while_its_segment_runs(
 
     def when_it_is_ready(self: arrivals.Arrivals, plan: Any, first: int | None) -> Any:
         if first == ROUNDS + 1:
-            wait_until(self.has_changes)
+            wait_until(self.watch)
         return poll(self, plan, first)
 
     def crash_and_look(node: int, round: int) -> None:
@@ -272,26 +270,12 @@ def test_a_node_is_shown_as_back_while_its_segment_runs(
 
 
 @pytest.mark.slow
-def test_a_new_site_trains_within_two_rounds(shortened: Event) -> None:
-    def connect(node: int, round: int) -> None:
-        if round == 3:
-            grid.away = frozenset()
-            assert shortened.wait(PATIENCE_S)
-
-    app = quadratic_app(before_train=connect)
-    with peers(NODES) as hosts, Sites(app, NODES, **over_grpc(hosts)) as grid:
-        grid.away = frozenset({2})
-        strategy = Gossip("ring", admit_new_nodes=True, min_available_nodes=2, **ONE_SEGMENT)
-        result = strategy.start(grid, X0, 6)
-    assert result.plan.joined == (5,)
-    assert_exact(result)
-
-
-@pytest.mark.slow
-def test_a_site_whose_first_reply_fails_joins_in_the_same_segment(
-    shortened: Event, monkeypatch: Any
+@pytest.mark.parametrize("num_errors", [0, 1])
+def test_a_new_site_trains_from_the_next_order_on(
+    num_errors: int, node_waits: Event, monkeypatch: Any
 ) -> None:
-    errors, read_reply = [RosterError("its peer does not answer")], arrivals.read_join_reply
+    errors = [RosterError("its peer does not answer")] * num_errors
+    read_reply = arrivals.read_join_reply
 
     def read(reply: Any) -> Any:
         if errors:
@@ -301,86 +285,46 @@ def test_a_site_whose_first_reply_fails_joins_in_the_same_segment(
     def connect(node: int, round: int) -> None:
         if round == 3:
             grid.away = frozenset()
-            assert shortened.wait(PATIENCE_S)
+            assert node_waits.wait(PATIENCE_S)
 
     monkeypatch.setattr(arrivals, "read_join_reply", read)
     monkeypatch.setattr(arrivals, "_REFUSED_S", (0.5, 0.5))
     app = quadratic_app(before_train=connect)
     with peers(NODES) as hosts, Sites(app, NODES, **over_grpc(hosts)) as grid:
         grid.away = frozenset({2})
-        strategy = Gossip("ring", admit_new_nodes=True, min_available_nodes=2, **ONE_SEGMENT)
-        result = strategy.start(grid, X0, 6)
-    assert (errors, result.plan.joined) == ([], (5,))
+        strategy = Gossip("ring", admit_new_nodes=True, min_available_nodes=2, **TWO_SEGMENTS)
+        result = strategy.start(grid, X0, 7)
+    assert (errors, result.plan.joined) == ([], (6,))
+    assert_exact(result)
 
 
-@pytest.mark.slow
-def test_a_site_that_may_not_join_ends_no_segment(tmp_path: Path, monkeypatch: Any) -> None:
-    has_replied, read_reply = Event(), arrivals.read_join_reply
-
-    def read(reply: Any) -> Any:
-        has_replied.set()
-        return read_reply(reply)
-
-    def connect(node: int, round: int) -> None:
-        if round == 3:
-            grid.away = frozenset()
-            assert has_replied.wait(PATIENCE_S)
-            wait_until(lambda: read_run(tmp_path).last_round == 2)
-
-    monkeypatch.setattr(arrivals, "read_join_reply", read)
-    monkeypatch.setattr(Deployment, "shorten", lambda *_: pytest.fail("it was shortened"))
-    app = quadratic_app(before_train=connect)
-    with peers(NODES) as hosts, Sites(app, NODES, **over_grpc(hosts)) as grid:
-        grid.away = frozenset({2})
-        strategy = Gossip(
-            "ring", folder=tmp_path, min_available_nodes=2, admit_new_nodes=False, **ONE_SEGMENT
-        )
-        assert_exact(strategy.start(grid, X0, ROUNDS))
-
-
-def test_a_removed_site_leaves_within_two_rounds(tmp_path: Path, shortened: Event) -> None:
+def test_a_removed_site_leaves_after_the_order(tmp_path: Path) -> None:
     calls = Calls()
 
     def remove(node: int, round: int) -> None:
         if round == 3:
             (tmp_path / REMOVED).write_text("partition-id 1\n")
-            assert shortened.wait(PATIENCE_S)
 
-    result = train(
-        Gossip("ring", folder=tmp_path, **ONE_SEGMENT), remove, calls=calls, num_rounds=6
-    )
-    assert [round for node, round in calls.trained if node == 1] == [1, 2, 3, 4]
+    result = train(Gossip("ring", folder=tmp_path, **TWO_SEGMENTS), remove, calls=calls)
+    assert [round for node, round in calls.trained if node == 1] == [1, 2, 3, 4, 5]
     assert_exact(result)
 
 
 @pytest.mark.slow
-def test_a_segment_ends_when_the_leases_are_due(
-    tmp_path: Path, shortened: Event, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def expire(node: int, round: int) -> None:
-        if round == 3:
-            lease_s = property(lambda _: 600.0 if shortened.is_set() else 0.0)
-            monkeypatch.setattr(terms.LeaseConfig, "lease_s", lease_s)
-            assert shortened.wait(PATIENCE_S)
-
-    assert_exact(
-        train(Teleportation(2, "one-peer-exponential", folder=tmp_path, **ONE_SEGMENT), expire)
-    )
-    assert segments(tmp_path) == [(1, 4), (5, ROUNDS)]
-
-
-def test_an_error_in_on_round_ends_the_training(shortened: Event) -> None:
+def test_an_error_in_on_round_ends_the_training(monkeypatch: pytest.MonkeyPatch) -> None:
     calls = Calls()
 
     def fail(round: int, result: GossipResult) -> None:
         raise ZeroDivisionError
 
     def wait(node: int, round: int) -> None:
-        assert round == 1 or shortened.wait(PATIENCE_S)
+        if round == 2:
+            wait_until(lambda: all(work.watch.why_gone() for work in [*serving._in_work.values()]))
 
+    monkeypatch.setattr(run_watch, "SPREAD_S", 0.0)
     with pytest.raises(ZeroDivisionError):
         train(Gossip(**ONE_SEGMENT), wait, on_round=fail, calls=calls)
-    assert max(round for _, round in calls.trained) <= 3
+    assert max(round for _, round in calls.trained) == 2
 
 
 @pytest.mark.slow
@@ -398,46 +342,25 @@ def test_the_timeout_counts_for_a_round(carrier: Any, running_clock: Any) -> Non
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("idle_clock")
-def test_a_node_that_was_late_once_is_waited_for_again(shortened: Event, monkeypatch: Any) -> None:
-    has_caught_up = Event()
+def test_a_node_that_was_late_once_is_waited_for_again() -> None:
+    calls, has_caught_up = Calls(), Event()
 
     def hang(node: int, round: int) -> None:
         if (node, round) == (2, 2):
-            assert shortened.wait(PATIENCE_S)
+            wait_until(lambda: {(0, 3), (1, 3)} <= {*calls.trained})
         elif (node, round) == (2, 4):
             has_caught_up.set()
         elif round == 4:  # else their peers may drop models that node 2 has yet to read
             assert has_caught_up.wait(PATIENCE_S)
 
-    monkeypatch.setattr(terms.LeaseConfig, "lease_s", 600.0)
-    result = train(Gossip("complete", **ONE_SEGMENT), hang, timeout=8.0)
+    result = train(Gossip("complete", **TWO_SEGMENTS), hang, calls=calls, timeout=8.0)
     assert {one.holder for one in result.missing_models} == {2}
     assert max(one.round for one in result.missing_models) <= 5
     assert result.train_metrics_clientapp[ROUNDS]["loss"] == pytest.approx(ROUNDS + 4 / 3)
 
 
 @pytest.mark.slow
-def test_a_member_that_makes_up_a_late_node_ends_no_segment(
-    tmp_path: Path, monkeypatch: Any
-) -> None:
-    honest = reporter.interim_report
-
-    def lie(rounds: Any, usage: Any) -> RecordDict:
-        late = MissingModel(1, 1, 1, 0, 0, "late", "made up", "the other models")
-        return honest(rounds, replace(usage, missing=[late]))
-
-    def wait_for_the_lie(node: int, round: int) -> None:
-        wait_until(lambda: read_run(tmp_path).last_round >= min(round - 1, 2))
-
-    monkeypatch.setattr(reporter, "interim_report", lie)
-    assert_exact(
-        train(Gossip("one-peer-exponential", folder=tmp_path, **ONE_SEGMENT), wait_for_the_lie)
-    )
-    assert segments(tmp_path) == [(1, ROUNDS)]
-
-
-@pytest.mark.slow
-def test_a_standing_order_of_serverless_names_the_timeout_of_the_user() -> None:
+def test_an_order_of_serverless_names_the_timeout_of_the_user() -> None:
     has_ended = Event()
 
     def hang(node: int, round: int) -> None:
