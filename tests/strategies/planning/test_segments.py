@@ -69,6 +69,8 @@ def test_segments_double_until_they_are_long_enough(round_s, options, expected) 
 
 def test_segments_grow_to_the_rounds_between_two_pauses_and_stay_there() -> None:
     assert lengths(0.1, Policy(evaluate_every=10, pauses=True)) == [2, 4, 4, 5, 5, 10, 10]
+    for every in range(1, 10):
+        assert lengths(0.1, Policy(evaluate_every=every, pauses=True))[-1] == every
 
 
 def test_a_false_duration_cannot_make_a_segment_exceed_a_quarter_of_the_timeout() -> None:
