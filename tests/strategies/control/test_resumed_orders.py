@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import cache
+from math import inf
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -192,16 +193,19 @@ def test_repeated_rounds_count_again_for_epsilon(tmp_path: Path, monkeypatch: An
     assert result.epsilon["Opacus"] == dict.fromkeys(range(3), 4.0 + 5.0)
 
 
-@pytest.mark.parametrize("fate", ["is away", "has lost its peer"])
-def test_a_site_that_cannot_report_on_the_first_order_has_no_finite_epsilon(
-    fate: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("is_late", "has_lost_peer", "epsilon"),
+    [(True, False, 2.0), (False, True, inf), (True, True, inf)],
+)
+def test_epsilon_is_finite_only_if_a_site_has_kept_its_count_of_the_first_order(
+    is_late: bool, has_lost_peer: bool, epsilon: float, tmp_path: Path, monkeypatch: Any
 ) -> None:
     monkeypatch.setattr(privacy, "total_epsilon", lambda _, rounds: float(sum(rounds.values())))
     noise = {"dp-noise-multiplier": 1.0, "dp-sample-rate": 0.05, "dp-steps": 20}
     with deployed_sites(3, more_metrics=noise) as sites, ExitStack() as stack:
         with mortal(lambda step: step.startswith("before line segment")), pytest.raises(Killed):
             sites.start(ring(checkpoint=tmp_path), 1)
-        if fate == "is away":
+        if is_late:  # it misses the survey, and returns for the order
             gather = joining._gather
             monkeypatch.setattr(
                 joining,
@@ -211,10 +215,24 @@ def test_a_site_that_cannot_report_on_the_first_order_has_no_finite_epsilon(
                     [],
                 ),
             )
-        else:
+        if has_lost_peer:
             sites.hosts[1] = stack.enter_context(PeerHost())
         result = sites.start(ring(resume=tmp_path), 1)
-    assert result.epsilon["Opacus"] == {0: 2.0, 1: float("inf"), 2: 2.0}
+    assert sites.trained[1, 1] == 2
+    assert result.epsilon["Opacus"] == {0: 2.0, 1: epsilon, 2: 2.0}
+
+
+def test_a_site_that_stays_away_after_the_first_order_has_no_finite_epsilon(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(privacy, "total_epsilon", lambda _, rounds: float(sum(rounds.values())))
+    noise = {"dp-noise-multiplier": 1.0, "dp-sample-rate": 0.05, "dp-steps": 20}
+    with deployed_sites(3, more_metrics=noise) as sites:
+        with mortal(lambda step: step.startswith("before line segment")), pytest.raises(Killed):
+            sites.start(ring(checkpoint=tmp_path), 1)
+        sites.is_connected = lambda node: node != 1
+        result = sites.start(ring(resume=tmp_path, join_timeout=5), 1)
+    assert result.epsilon["Opacus"] == {0: 2.0, 1: inf, 2: 2.0}
 
 
 def test_an_unattended_resume_asks_a_site_again(tmp_path: Path, monkeypatch: Any) -> None:

@@ -23,7 +23,7 @@ These situations have no ordinary count:
 - With Opacus and without ``max_epsilon``: a report was lost before the node had reported a count
   since the start or resume. Epsilon: ``inf``, since those rounds may have had no noise.
 - Its peer has lost the count, or the run is resumed from a checkpoint without one. Epsilon:
-  ``inf``.
+  ``inf``. That includes a node that misses the resume of its first order, and returns without one.
 - ``flwr-gossip run`` begins a run again without a checkpoint. Epsilon: ``inf``; with
   ``max_epsilon`` such a run is refused.
 - The first training changes the model's shapes, and is interrupted and resumed. Epsilon: ``inf``.
@@ -111,6 +111,8 @@ class PrivacyLedger(AddOn):
     """The nodes that have reported a count since the run was started or resumed."""
     interrupted: Set[int] = frozenset()
     """The nodes of the earlier run's unfinished order, until this run's first training."""
+    unsurveyed: set[int] = field(default_factory=set)
+    """Those of them that were away at the resume, and had never reported a count."""
 
     def read(self, state: RunState, order: Order, answers: Answers) -> Outcome:
         """Return the new bounds."""
@@ -157,6 +159,7 @@ class PrivacyLedger(AddOn):
     def add_silent(self, nodes: Set[int]) -> None:
         """Record nodes that may have trained for the earlier run, and report nothing about it."""
         self.silent |= nodes
+        self.unsurveyed = {node for node in nodes if not self.counts.get(node, _NOTHING).rounds}
 
     def add_interrupted(self, nodes: Set[int]) -> None:
         """Record the nodes of an unfinished order, which report on it only if they train again."""
@@ -199,7 +202,9 @@ class PrivacyLedger(AddOn):
                 self._add_gap([node], reason, unbounded)
             if report.privacy is None:
                 continue
-            if count.rounds < self.counts.get(node, _NOTHING).rounds + published:
+            # A node that was away cannot show otherwise that it has kept the earlier count.
+            earlier = max(self.counts.get(node, _NOTHING).rounds, node in self.unsurveyed)
+            if count.rounds < earlier + published:
                 self._add_gap([node], _LOST_COUNT)
             for warning in count.warnings:
                 self._warn(node_name(node), sanitize(warning, MAX_TEXT))
