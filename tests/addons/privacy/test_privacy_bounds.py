@@ -9,7 +9,6 @@ import sys
 from collections.abc import Callable, Sequence
 from math import inf
 from pathlib import Path
-from threading import Event
 from typing import Any
 
 import numpy as np
@@ -27,7 +26,6 @@ from flwr_gossip.server_free.errors import GossipError, NoNodesLeft
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, TeleportationSearch
-from flwr_gossip.strategies.runtimes.runtime import Runtime
 from flwr_gossip.tools.report import page, read_all
 from support.apps import over_grpc, peers, play
 
@@ -576,33 +574,6 @@ def test_a_budget_below_one_round_is_named(caplog: pytest.LogCaptureFixture) -> 
     cost = opacus_epsilon(1)
     run(app_of(metrics=lambda *_: OPACUS), 3, max_epsilon=0.5)
     assert caplog.text.count(f"one round costs epsilon {cost:.3g} and max_epsilon is 0.5") == 1
-
-
-@pytest.mark.slow
-def test_a_node_that_trains_on_after_a_stop_has_no_finite_epsilon(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    is_shortened = Event()
-
-    def shorten_unheard(*_: object) -> int:
-        is_shortened.set()
-        return 1
-
-    def stop(model: Arrays, node: int, round: int) -> Arrays:
-        (tmp_path / "run" / "stop").touch()
-        assert is_shortened.wait(100.0)
-        return step(model, node, round)
-
-    monkeypatch.setattr(Runtime, "shorten", shorten_unheard)
-    strategy = Teleportation(
-        1, "one-peer-exponential", rounds_per_message=2, folder=tmp_path / "run"
-    )
-    (first,), (second,) = map(strategy.plan(4, 2).active, (1, 2))
-    assert first != second
-    app = app_of(stop, metrics=lambda node, round: OPACUS)
-    result = play(strategy, app, 4, 2, to_record({"w": np.zeros(2)}), grid={"max_workers": 4})
-    assert result.epsilon["Opacus"][first] < inf
-    assert result.epsilon["Opacus"][second] == inf
 
 
 @pytest.mark.parametrize("sensitivity", [0.0, 1e-9])

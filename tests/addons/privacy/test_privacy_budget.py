@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import pytest
 from flwr import serverapp
-from flwr.app import ConfigRecord, Context, Message, MetricRecord, RecordDict
+from flwr.app import Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.clientapp.mod import LocalDpMod
 from flwr.clientapp.typing import ClientAppCallable, Mod
@@ -178,12 +178,7 @@ def test_without_noise_there_is_none(tmp_path: Path) -> None:
 
 @flower
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("config", "trainings"), [({}, 7), ({"rate": 2}, 10)], ids=["adopted", "another order"]
-)
-def test_a_round_counts_as_often_as_it_is_trained_around_a_death(
-    config: dict[str, Any], trainings: int, tmp_path: Path
-) -> None:
+def test_a_round_counts_as_often_as_it_is_trained_around_a_death(tmp_path: Path) -> None:
     calls = Calls()
 
     def die(round: int, _: Any) -> None:
@@ -201,9 +196,9 @@ def test_a_round_counts_as_often_as_it_is_trained_around_a_death(
             strategy = Gossip("ring", checkpoint=tmp_path / "saved", **options)
             play(strategy, app, 2, 7, grid=grid, evaluate_fn=die)
         strategy = Gossip("ring", resume=tmp_path / "saved", **options)
-        result = play(strategy, app, 2, 7, grid=grid, train_config=ConfigRecord(config))
-    assert num_trained(calls) == dict.fromkeys(range(2), trainings)
-    unbroken = play(Gossip("ring", fraction_evaluate=0.0), noisy(local_dp()), 2, trainings)
+        result = play(strategy, app, 2, 7, grid=grid)
+    assert num_trained(calls) == {0: 7 + 3, 1: 7 + 3}
+    unbroken = play(Gossip("ring", fraction_evaluate=0.0), noisy(local_dp()), 2, 7 + 3)
     assert result.epsilon == unbroken.epsilon
 
 
@@ -223,9 +218,7 @@ def test_a_resumed_run_warns_if_a_count_was_lost(
             strategy = Gossip("ring", checkpoint=tmp_path, **options)
             play(strategy, app, 3, 7, grid=grid, evaluate_fn=die)
         hosts[1] = stack.enter_context(PeerHost())
-        # With another config no round is adopted, so node 1 takes part at once.
-        strategy, config = Gossip("ring", resume=tmp_path, **options), ConfigRecord({"lr": 0.1})
-        result = play(strategy, app, 3, 7, grid=grid, train_config=config)
+        result = play(Gossip("ring", resume=tmp_path, **options), app, 3, 7, grid=grid)
     assert [node for node, value in result.epsilon["Opacus"].items() if value == np.inf] == [1]
     lost = [line for line in caplog.messages if "has lost count of its privacy budget" in line]
     assert [line.split(":")[0] for line in lost] == ["node 1"]

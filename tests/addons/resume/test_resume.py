@@ -113,14 +113,6 @@ def peers(*stores: Path) -> Iterator[dict[str, Any]]:
         yield {"node_config": lambda node: {"gossip-peer": hosts[node].local_address}}
 
 
-def forget_order(folder: Path) -> None:
-    """Take the unfinished order out of a checkpoint, so that its rounds are trained again."""
-    journal = folder / "run.jsonl"
-    lines = journal.read_bytes().splitlines(keepends=True)
-    last = max(place for place, line in enumerate(lines) if b'{"type":"order"' in line)
-    journal.write_bytes(b"".join(lines[:last]))
-
-
 def check_same(result: GossipResult, unbroken: GossipResult, rounds: int = ROUNDS) -> None:
     np.testing.assert_allclose(to_vector(result.arrays), to_vector(unbroken.arrays), **CLOSE)
     for name in (
@@ -208,10 +200,10 @@ def test_with_a_peer_a_node(make: Make, restarted: bool, tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-def test_failures_in_rounds_that_are_not_adopted_do_not_count(tmp_path: Path) -> None:
+def test_failures_in_rounds_that_are_repeated_do_not_count(tmp_path: Path) -> None:
     """A node failed in the last segment; the new run repeats those rounds."""
     folder, stores = tmp_path / "run", [tmp_path / str(node) for node in range(2)]
-    options = {"fraction_evaluate": 0.0, "evaluate_every": 3}
+    options = {"fraction_evaluate": 0.0, "evaluate_every": 3, "rounds_per_message": 3}
 
     def before_train(node: int, round: int) -> None:
         if (node, round) == (1, 5):
@@ -221,7 +213,6 @@ def test_failures_in_rounds_that_are_not_adopted_do_not_count(tmp_path: Path) ->
         with pytest.raises(Death):
             app = quadratic_app(before_train=before_train)
             run(Gossip("ring", checkpoint=folder, **options), dies=6, app=app, nodes=2, **nodes)
-        forget_order(folder)
         result = run(Gossip("ring", resume=folder, **options), nodes=2, **nodes)
     check_same(result, run(Gossip("ring", **options), nodes=2))
 
@@ -248,7 +239,6 @@ def test_a_peer_that_lost_its_models_is_a_loss_like_any_other(tmp_path: Path) ->
     folder, stores = tmp_path / "run", [tmp_path / str(node) for node in range(NODES)]
     with peers(*stores) as nodes, pytest.raises(Death):
         run(teleportation(checkpoint=folder), dies=6, **nodes)
-    forget_order(folder)
     plan = teleportation().plan(NODES, ROUNDS)
     holder = plan.active(3)[0]
     stores[holder] = tmp_path / "empty"
@@ -324,7 +314,7 @@ def test_nodes_that_do_not_come_back_are_absent(tmp_path: Path) -> None:
         strategy = Gossip("ring", resume=folder, join_timeout=5.0, **options)
         result = run(strategy, nodes=2, rounds=6, app=partitioned({0: 2, 1: 0}), **two)
     assert result.plan is not None
-    assert result.plan.live == ((1, (0, 1, 2)), (5, (0, 2)))  # rounds 3 and 4 are adopted
+    assert result.plan.live == ((1, (0, 1, 2)), (3, (0, 2)))
     assert list(result.failures) == [1]
     assert result.failures[1][0] == "not ready when the run was resumed after round 2"
     expected = dense(result.plan, to_vector(initial("float64")), local_update, 6, missing(result))

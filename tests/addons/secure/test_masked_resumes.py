@@ -135,7 +135,8 @@ def test_the_mean_stays_if_no_site_can_train_its_round_again(sites, sums, tmp_pa
         assert round != 2
 
     die_at("after training 2", sites, plain(checkpoint=tmp_path))
-    sites.before_train = fail
+    with patch.object(sites, "before_train", fail), pytest.raises(NoNodesLeft, match="round 2"):
+        sites.start(plain(resume=tmp_path), 3)
     result = sites.start(plain(resume=tmp_path), 3)
     assert sums.count(2) == 4
     assert_same_start(result, unbroken(3), 3)

@@ -3,7 +3,6 @@
 import logging
 import shutil
 from contextlib import ExitStack
-from threading import Event
 from unittest.mock import patch
 
 import numpy as np
@@ -33,7 +32,6 @@ from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.sections.secure_sums import SumReport
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
-from flwr_gossip.strategies.runtimes.deployment import Deployment
 from flwr_gossip.tools.report.faults import failures
 from flwr_gossip.tools.report.page import page
 from flwr_gossip.tools.report.run_data import read_all
@@ -549,7 +547,7 @@ def test_a_run_that_dies_is_resumed_over_restarted_peers(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_sums_of_adopted_rounds_are_recorded(tmp_path):
+def test_the_sum_of_a_repeated_round_is_recorded(tmp_path):
     def started():
         return tls_peers(3, tmp_path, store=lambda node: Store(tmp_path / f"store-{node}"))
 
@@ -559,17 +557,16 @@ def test_the_sums_of_adopted_rounds_are_recorded(tmp_path):
         mortal(lambda step: step == "after training 1"),
         pytest.raises(Killed),
     ):
-        run(MAKERS["planned"](checkpoint=saved, rounds_per_message=2), first, rounds=3)
+        run(MAKERS["planned"](checkpoint=saved), first, rounds=3)
     with started() as second:
         result = run(MAKERS["planned"](resume=saved), second, quadratic_app(calls), 3)
-    assert {round for _, round in calls.trained} == {3}
+    assert {round for _, round in calls.trained} == {1, 2, 3}
     assert_model(result, [(0, 1, 2)] * 3)
     assert [one.members for one in result.secure_sums.values()] == [(0, 1, 2)] * 3
 
 
 @pytest.mark.slow
-def test_a_sum_that_only_some_sites_have_finished_is_repeated(hosts, tmp_path, caplog):
-    caplog.set_level(logging.INFO)
+def test_a_sum_that_only_some_sites_have_finished_is_repeated(hosts, tmp_path):
     publish = Exchange.publish
 
     def publish_or_die(exchange, slot, round, *rest):
@@ -579,12 +576,11 @@ def test_a_sum_that_only_some_sites_have_finished_is_repeated(hosts, tmp_path, c
 
     with (
         patch.object(Exchange, "publish", publish_or_die),
-        mortal(lambda step: step == "after training 1"),
+        mortal(lambda step: step == "after training 2"),
         pytest.raises(Killed),
     ):
-        run(MAKERS["planned"](checkpoint=tmp_path, rounds_per_message=2), hosts[:3])
+        run(MAKERS["planned"](checkpoint=tmp_path), hosts[:3])
     result = run(MAKERS["planned"](resume=tmp_path), hosts[:3])
-    assert logged(caplog, "nodes 1 and 2 cannot do so alone")
     assert_model(result, [range(3)] * 3)
     assert not (result.failures or result.missing_models)
 
@@ -611,21 +607,11 @@ def test_should_stop_ends_it_and_the_sites_save_the_model(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_stop_shortens_a_segment(hosts, tmp_path, monkeypatch):
-    has_asked, shorten = Event(), Deployment.shorten
-
-    def shorten_and_tell(*arguments):
-        try:
-            return shorten(*arguments)
-        finally:
-            has_asked.set()
-
+def test_a_stop_does_not_wait_for_rounds_per_message(hosts, tmp_path):
     def stop(node, round):
         if round == 2:
             (tmp_path / "run" / "stop").touch()
-            assert has_asked.wait(100.0)
 
-    monkeypatch.setattr(Deployment, "shorten", shorten_and_tell)
     strategy = MAKERS["gossip"](folder=tmp_path / "run", rounds_per_message=20, evaluate_every=20)
     result = run(strategy, hosts[:3], quadratic_app(before_train=stop), rounds=20)
     assert result.plan.num_rounds <= 4

@@ -141,9 +141,9 @@ def test_a_planned_run_of_the_old_api_waits_too() -> None:
 
 @pytest.mark.slow
 def test_teleportation_draws_anew_before_offline_nodes_have_cost_many_turns() -> None:
-    # Three nodes leave within the second segment, each when it has no work left.
+    # Three nodes leave within one segment, each when it has no work left.
     trace = [*[ALWAYS] * 7, *[[(0, 15.0)], [(0, 20.0)], [(0, 25.0)]]]
-    result = run(Teleportation(3, fraction_evaluate=0.0), trace, 14)
+    result = run(Teleportation(3, fraction_evaluate=0.0, rounds_per_message=14), trace, 14)
     first, live = result.plan.live[-1]
     assert live == tuple(range(7))
     assert 6 < first <= 10  # one segment goes on past all three departures

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,11 @@ def gossip(**options: Any) -> Gossip:
 
 def with_callback(**options: Any) -> Any:
     return serverless(Decaying(), private=["b"], **options)
+
+
+def saved_round_in(journal: Path) -> int:
+    text = journal.read_text() if journal.exists() else ""
+    return max(map(int, re.findall(r'"type":"segment","last":(\d+)', text)), default=0)
 
 
 @pytest.mark.slow
@@ -56,13 +62,15 @@ def test_at_each_write_and_call(make: Any, rounds: int, tmp_path: Path) -> None:
         sites.trained, result = Counter(), None
         while result is None:
             is_at_work = [False]
+            earlier, saved_round = sites.trained.copy(), saved_round_in(journal)
             field = "resume" if journal.exists() and journal.stat().st_size else "checkpoint"
             try:
                 with mortal(dies_at):
                     result = sites.start(make(**{field: tmp_path}), rounds)
             except Killed:
                 assert len(deaths) < 100
+            repeated = {round for _, round in earlier & (sites.trained - earlier)}
+            assert repeated <= set(range(saved_round + 1, saved_round + 4))  # one order at most
     assert_same(result, unbroken)
-    assert sites.twice() == []
     names = {name for name, _ in deaths}
     assert {"after push", "after training 1", f"before line segment {rounds}"} <= names

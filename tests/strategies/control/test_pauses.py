@@ -386,13 +386,13 @@ def test_a_half_that_rejoins_while_the_split_lasts_does_not_train_apart(
 
     probing, probe_peer = set(), NodePeers._probe_peer
     strategy = Gossip("complete", folder=tmp_path, **QUICK)
-    with falling_apart(strategy, 4, {0, 1, SERVER}, {2, 3, SERVER}, holds=[4, 7]) as trial:
+    with falling_apart(strategy, 4, {0, 1, SERVER}, {2, 3, SERVER}, holds=[7, 9]) as trial:
         wait_until(lambda: len(trial.held) == 2)
         monkeypatch.setattr(NodePeers, "_probe_peer", drops_packets)
         monkeypatch.setattr(pauses, "REJOIN_S", 0.0)
         assert node_waits.wait(PATIENCE_S)
         wait_until(lambda: len(set(rejoining)) == 2)
-        trial.holds[4].set()
+        trial.holds[7].set()
         wait_until(lambda: probing == {2, 3} and (paused(tmp_path) == {2, 3} or trains_apart()))
         assert not trains_apart()
         if heals:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
@@ -204,24 +203,9 @@ def test_the_clock_follows_the_lines_and_the_arrays(kind, count, preset, models)
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("equal_lines")
-def test_a_thaw_ends_a_long_segment(grid, sent, monkeypatch) -> None:
-
-    asked = threading.Event()
-    shorten = deployment.Deployment.shorten
-
-    def noted(*arguments: Any) -> int | None:
-        try:
-            return shorten(*arguments)
-        finally:
-            asked.set()
-
-    def trained(round: int) -> int:
-        if round == 6:
-            assert asked.wait(60)
-        return 1 if round < 4 else 8
-
-    monkeypatch.setattr(deployment.Deployment, "shorten", noted)
-    run(Gossip("complete"), layers(8), trained, 10, grid)
+def test_a_thaw_changes_the_parts_with_the_next_segment(grid, sent) -> None:
+    strategy = Gossip("complete", rounds_per_message=2)
+    run(strategy, layers(8), lambda round: 1 if round < 4 else 8, 10, grid)
     assert sent.layers(3) == about(WHOLE)
     assert sent.layers(9) == about(8 * IN_PARTS)
 

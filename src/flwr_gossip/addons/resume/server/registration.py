@@ -188,11 +188,14 @@ def why_not_repeated(run: TrainingRun) -> str:
     repeated, round = run.spec.repeated_sums, run.state.last
     if repeated is None or round > repeated.last:
         return ""
-    trained = {node for node, r in run.answers.reports.items() if round in r.report.rounds}
+    reports = {node: reply.report for node, reply in run.answers.reports.items()}
+    trained = {node for node, report in reports.items() if round in report.rounds}
     summed = run.state.result.secure_sums.get(round)
     if repeated.nodes <= trained and repeated.nodes.isdisjoint(summed.lost if summed else ()):
         return ""
-    absent = repeated.nodes - trained
+    # The others have refused the sum, so they have not completed the round either.
+    ready = {node for node, r in reports.items() if not (r.failure or round in r.failed_rounds)}
+    absent = repeated.nodes - ready
     cause = f"{node_list(absent)} took no part" if absent else "its sum was lost"
     return (
         f"round {round} cannot be repeated: {cause}. Before the resume, the sites could read the "
