@@ -1,8 +1,7 @@
 """Progress estimates during a long segment, for ``flwr-gossip watch`` and ``stop``.
 
-Without leases, nodes report only at the end of a segment (the rounds of one order), which may take
-minutes. So the ServerApp writes the expected duration to a file in the run folder, from which these
-commands estimate the progress.
+A segment (the rounds of one order) may take minutes. A stop waits for its end, and without leases
+so do the reports. So the ServerApp writes the expected duration to the run folder.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ class PendingSegment(msgspec.Struct, frozen=True):
             return f"{rounds}, and take {time_text(-remaining_s)} longer than expected so far"
         share = (now - self.began) / self.seconds if now > self.began else 0.0
         round = self.first + int(share * (self.last - self.first + 1))
-        return f"{rounds}: about round {round}, next report in about {time_text(remaining_s)}"
+        return f"{rounds}: about round {round}, done in about {time_text(remaining_s)}"
 
 
 def write_pending(folder: Path, segment: PendingSegment | None) -> None:
