@@ -89,6 +89,8 @@ class RepeatedSums(msgspec.Struct, frozen=True):
 
     last: int
     nodes: frozenset[int]
+    had_gaps: bool = False
+    """True if one of these sums lacked a node. The others' members are then unknown."""
 
 
 class Masks(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -101,10 +103,6 @@ class Masks(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_simulated: bool = False
     """True if the nodes share one peer, and so add up the same integers without masks."""
     repeated: RepeatedSums | None = None
-
-    def bound_to(self, round: int) -> frozenset[int] | None:
-        """Return the nodes that the sum of ``round`` must have, if it is repeated."""
-        return self.repeated.nodes if self.repeated and round <= self.repeated.last else None
 
 
 class Unsummed(msgspec.Struct, frozen=True):
@@ -130,7 +128,7 @@ class SumReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     members: Annotated[tuple[Node, ...], msgspec.Meta(max_length=MOST_MEMBERS)] = ()
     """The nodes whose inputs are in the sum."""
-    retries: Annotated[int, msgspec.Meta(ge=0, le=64)] = 0
+    retries: Annotated[int, msgspec.Meta(ge=0, le=MOST_MEMBERS)] = 0
     skipped: Annotated[str, msgspec.Meta(max_length=1000)] = ""
     """The reason why this node has no result, or ""."""
     is_refusal: bool = False

@@ -1,5 +1,6 @@
 """A planned run that ends in a masked round is resumed without losing or repeating its sum."""
 
+import random
 import threading
 from unittest.mock import patch
 
@@ -12,7 +13,7 @@ from safetensors.numpy import load_file
 from flwr_gossip.addons.secure.client.means import MaskedMeans, Mean
 from flwr_gossip.clients.exchange import Exchange
 from flwr_gossip.server_free.errors import NoNodesLeft
-from flwr_gossip.strategies import serverless
+from flwr_gossip.strategies import Gossip, serverless
 from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
 from support.apps import Crash, to_vector
 from support.stateful_sites import Killed, Sites, assert_same, deployed_sites, mortal
@@ -32,9 +33,9 @@ def test_a_round_that_only_a_site_without_a_term_has_finished_is_not_lost(tmp_pa
         if round == 2:
             has_finished.set()
 
-    def die_in_sum(means, round, *rest):
+    def die_in_sum(means, round, *rest, **named):
         if round < 2:
-            return mean(means, round, *rest)
+            return mean(means, round, *rest, **named)
         assert has_finished.wait(100)
         is_dead.set()
         raise Crash("the machine is off")
@@ -87,9 +88,9 @@ def sums():
     """The round of each site's part in a masked sum."""
     rounds, mean = [], MaskedMeans.mean
 
-    def note(means, round, *rest):
+    def note(means, round, *rest, **named):
         rounds.append(round)
-        return mean(means, round, *rest)
+        return mean(means, round, *rest, **named)
 
     with patch.object(MaskedMeans, "mean", note):
         yield rounds
@@ -142,13 +143,76 @@ def test_the_mean_stays_if_no_site_can_train_its_round_again(sites, sums, tmp_pa
     assert_same_start(result, unbroken(3), 3)
 
 
-@pytest.fixture
-def long_order(sites, tmp_path):
-    """The checkpoint of round 1, from a release that has summed rounds 2 and 3 in one order."""
+def die_in_long_order(sites, strategy):
+    """Leave the checkpoint of round 1, as a release that has summed rounds 2 and 3 in one order."""
     lengths = patch.object(SegmentScheduler, "last_round", lambda _, t, *__, **___: 2 * t - 1)
     with lengths, mortal(lambda step: step == "after training 2"), pytest.raises(Killed):
-        sites.start(plain(checkpoint=tmp_path / "saved"), 4)
+        sites.start(strategy, 4)
+
+
+@pytest.fixture
+def long_order(sites, tmp_path):
+    die_in_long_order(sites, plain(checkpoint=tmp_path / "saved"))
     return tmp_path / "saved"
+
+
+@pytest.mark.parametrize(("examples", "fraction"), [(examples, 1.0), (lopsided, 0.6)])
+def test_a_long_order_needs_no_site_that_had_no_part_in_a_round(examples, fraction, tmp_path):
+    def sampling(**options):
+        return serverless(FedAvg(fraction_train=fraction, fraction_evaluate=0.0), **options)
+
+    with deployed_sites(5, own_key=True, examples=examples) as sites:
+        random.seed(0)
+        die_in_long_order(sites, sampling(checkpoint=tmp_path))
+        result = sites.start(sampling(resume=tmp_path), 4)
+        random.seed(0)
+        assert_same(result, sites.start(sampling(), 4))
+
+
+def test_a_long_order_whose_sum_lacked_a_site_is_not_repeated_with_it(sites, tmp_path):
+    def fail(node, round):
+        assert (node, round) != (0, 2)
+
+    with patch.object(sites, "before_train", fail):
+        die_in_long_order(sites, plain(checkpoint=tmp_path / "saved"))
+    for folder in (tmp_path / "first", tmp_path / "second"):
+        with pytest.raises(NoNodesLeft, match=r"round 2 cannot be repeated.* lacked a site"):
+            sites.start(plain(resume=tmp_path / "saved", folder=folder), 4)
+        saved = load_file(folder / "model.safetensors")
+        for name, array in unbroken(1).arrays.items():
+            np.testing.assert_allclose(saved[name], array.numpy(), atol=1e-9)
+
+
+class Own(FedAvg):
+    def aggregate_train(self, *arguments):
+        return super().aggregate_train(*arguments)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda **options: Gossip("complete", fraction_evaluate=0.0, **options),
+        lambda **options: serverless(Own(fraction_evaluate=0.0), **options),
+    ],
+    ids=["planned", "ordered"],
+)
+def test_a_secure_round_waits_for_all_its_sites_and_the_model_is_saved(make, sites, tmp_path):
+    def secure(**options):
+        return make(secure=True, join_timeout=5, **options)
+
+    die_at("after training 2", sites, secure(checkpoint=tmp_path / "saved"))
+    with (
+        patch.object(sites, "is_connected", lambda node: node > 0),
+        pytest.raises(NoNodesLeft, match="round 2 cannot be repeated: node 0 took no part"),
+    ):
+        sites.start(secure(resume=tmp_path / "saved", folder=tmp_path / "run"), 3)
+    result = sites.start(secure(resume=tmp_path / "saved"), 3)
+    with deployed_sites(4, own_key=True, examples=lopsided) as others:
+        first, expected = others.start(secure(), 1), others.start(secure(), 3)
+    np.testing.assert_allclose(to_vector(result.arrays), to_vector(expected.arrays), atol=1e-9)
+    saved = load_file(tmp_path / "run" / "model.safetensors")
+    for name, array in first.arrays.items():
+        np.testing.assert_allclose(saved[name], array.numpy(), atol=1e-9)
 
 
 def test_a_long_order_of_an_earlier_release_is_repeated_with_all_its_sites(sites, long_order):
@@ -162,8 +226,8 @@ def test_without_one_of_them_no_sum_opens_and_the_model_is_saved(
     def fail(node, now):
         assert (node, now) != (0, round)
 
-    def note(means, *arguments):
-        end = mean(means, *arguments)
+    def note(means, *arguments, **named):
+        end = mean(means, *arguments, **named)
         opened.extend([len(end.members)] if isinstance(end, Mean) else [])
         return end
 

@@ -65,10 +65,10 @@ def summed_arrays():
     """Yield round -> the arrays of each sum in which node 0 has been."""
     found, mean = {}, MaskedMeans.mean
 
-    def note(means, round, nodes, term, *others):
+    def note(means, round, nodes, term, *others, **named):
         if means.peer_client.context.node == 0:
             found.setdefault(round, []).append(list(term.base.model))
-        return mean(means, round, nodes, term, *others)
+        return mean(means, round, nodes, term, *others, **named)
 
     with patch.object(MaskedMeans, "mean", note):
         yield found
@@ -227,8 +227,10 @@ def read(round, arrays):
 def losing_the_sum_of(lost_round):
     mean = MaskedMeans.mean
 
-    def lose(means, round, *others):
-        return Skipped("the network") if round == lost_round else mean(means, round, *others)
+    def lose(means, round, *others, **named):
+        if round == lost_round:
+            return Skipped("the network")
+        return mean(means, round, *others, **named)
 
     with patch.object(MaskedMeans, "mean", lose):
         yield

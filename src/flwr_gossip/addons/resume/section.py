@@ -27,7 +27,7 @@ class SiteProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     has_saved: bool = False
     """False if its peer has nothing that a client has saved."""
     means: list[StoredMean] = []
-    """Under the default masks, the means that its peer has, from the checkpoint's round on."""
+    """The masked means that its peer has, from the checkpoint's round on."""
     trained: list[int] = []
     """The rounds whose trained model its peer has."""
     ordered: list[tuple[int, int]] = []

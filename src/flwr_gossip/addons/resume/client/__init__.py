@@ -9,7 +9,7 @@ So the client saves that state itself.
 - :mod:`.progress` tells a resumed run which models the peer has.
 - :mod:`.saved_state` is what ``gossip_mod`` calls. It saves the state around each message.
 
-The state includes ``private`` layers. It is saved after each order, and the peer serves it to no
+The state includes ``private`` layers. It is saved after each round, and the peer serves it to no
 other site. A query that the resumed run repeats changes the state once. Clients do not get back the
 state of a ``start`` that had already returned.
 """

@@ -16,10 +16,10 @@ _MEAN_KINDS = (Kind.HALF_STEP, Kind.ORDERED, Kind.SEALED)
 
 def progress_of(session: Session, keeper: StateKeeper) -> SiteProgress:
     """Return the node's answer."""
-    inventory = keeper.state_store.inventory()
+    inventory, options = keeper.state_store.inventory(), session.run.options
     return SiteProgress(
         has_saved=keeper.has_index,
-        means=list(_means(session, sorted(inventory))) if session.run.options.masks else [],
+        means=list(_means(session, sorted(inventory))) if options.masks or options.secure else [],
         trained=sorted({id.round for id in inventory if id.kind in (Kind.HALF_STEP, Kind.PART)}),
         ordered=sorted((id.round, id.slot) for id in inventory if id.kind == Kind.ORDERED),
     )

@@ -7,7 +7,8 @@ states at the checkpoint, and the order is repeated.
 
 A masked sum is the exception, since a second one without one of its members would reveal that
 member's update. If any site has the mean of the unfinished round, it stays, and the run takes it.
-An earlier release's order of several masked rounds is summed again only with all its sites.
+An earlier release's order of several masked rounds is summed again only with all its sites. So is a
+round with ``secure=True``, whose sum also has the metrics.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from typing import NamedTuple
 from msgspec import structs
 
 from flwr_gossip.addons.privacy.server.ledger import PrivacyLedger
-from flwr_gossip.addons.resume.section import section_in
+from flwr_gossip.addons.resume.section import StoredMean, section_in
 from flwr_gossip.server_free.errors import CheckpointError
 from flwr_gossip.server_free.messages import MAX_TEXT
 from flwr_gossip.server_free.messages.reports import Report
@@ -134,15 +135,24 @@ def _find_summed(run: TrainingRun, saved: SavedRun, survey: Survey) -> Summed | 
     if saved.summed:
         replay = saved.summed.replay(survey)
         return Summed(order, replay) if replay else None
-    return Summed(order, None) if _last_mean(run, order, survey) else None
+    is_planned = not (run.spec.orders_models or run.spec.settings.secure)
+    return Summed(order, None) if is_planned and _means_of(order, survey) else None
 
 
-def _last_mean(run: TrainingRun, order: SegmentOrder, survey: Survey) -> int:
-    """Return the last round of a planned order whose masked mean any of its sites has, or 0."""
-    if run.spec.orders_models:
-        return 0
-    rounds = (mean.round for node in order.tasks.keys() & survey for mean in survey[node].means)
-    return max((round for round in rounds if order.first <= round <= order.last), default=0)
+def _means_of(order: SegmentOrder, survey: Survey) -> list[StoredMean]:
+    """Return the masked means of an order's rounds that its sites have."""
+    means = (mean for node in order.tasks.keys() & survey for mean in survey[node].means)
+    return [mean for mean in means if order.first <= mean.round <= order.last]
+
+
+def _repeated_sums(run: TrainingRun, order: SegmentOrder, survey: Survey) -> RepeatedSums | None:
+    """Return the sums of the unfinished order that its sites could read, if there are any."""
+    means, is_secure = _means_of(order, survey), run.spec.settings.secure
+    if not means or (run.spec.orders_models and not is_secure):
+        return None
+    # With secure=True, each site's ledger has the members of its sums.
+    had_gaps = not is_secure and any(mean.missing_slots for mean in means)
+    return RepeatedSums(max(mean.round for mean in means), frozenset(order.tasks), had_gaps)
 
 
 def _check_models(run: TrainingRun, saved: SavedRun, survey: Survey) -> None:
@@ -166,8 +176,7 @@ def _roll_back(run: TrainingRun, checkpoint: Checkpoint, saved: SavedRun, survey
     last = max((progress.last for progress in survey.values()), default=0)
     if last >= order.first:
         log(INFO, "Training %s again.", rounds_text(order.first, min(last, order.last)))
-    if last_mean := _last_mean(run, order, survey):
-        spec = replace(spec, repeated_sums=RepeatedSums(last_mean, frozenset(order.tasks)))
+    spec = replace(spec, repeated_sums=_repeated_sums(run, order, survey) or spec.repeated_sums)
     run_no = checkpoint.go_back(spec.repeated_sums)
     run.go_on_as(replace(spec, kept_round=0, run_no=run_no, key=new_key()))
     _register(run, checkpoint.is_unattended)
@@ -189,10 +198,14 @@ def why_not_repeated(run: TrainingRun) -> str:
     if repeated is None or round > repeated.last:
         return ""
     reports = {node: reply.report for node, reply in run.answers.reports.items()}
-    trained = {node for node, report in reports.items() if round in report.rounds}
-    summed = run.state.result.secure_sums.get(round)
-    if repeated.nodes <= trained and repeated.nodes.isdisjoint(summed.lost if summed else ()):
-        return ""
+    if any(round in r.rounds and not r.trainings.unpublished for r in reports.values()):
+        return ""  # only a sum with the same members opens
+    if repeated.had_gaps:
+        return (
+            f"round {round} cannot be repeated. Before the resume, the sites could read the masked "
+            f"means up to round {repeated.last}, and some of these lacked a site. A sum with that "
+            "site would reveal its update. Start a new run from the saved model."
+        )
     # The others have refused the sum, so they have not completed the round either.
     ready = {node for node, r in reports.items() if not (r.failure or round in r.failed_rounds)}
     absent = repeated.nodes - ready

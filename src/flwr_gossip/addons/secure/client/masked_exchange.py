@@ -7,13 +7,13 @@ A server-directed run has :mod:`.ordered_mean` instead.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from flwr.app import RecordDict
 from msgspec.structs import replace
 
-from flwr_gossip.addons.secure.protocol import Skipped
+from flwr_gossip.addons.secure.protocol import STRANGER, Skipped
 from flwr_gossip.clients.exchange.fetcher import without_waiting
 from flwr_gossip.clients.exchange.metadata import ModelMetadata
 from flwr_gossip.clients.exchange.validator import not_trained
@@ -71,7 +71,11 @@ class MaskedGroup:
             return Pooled(None, training)
 
         training = replace(training, rounded={})
-        mean = self.means.mean(round, nodes, Term.of(trained, start, weight, self.signature))
+        term, bound_to = (
+            Term.of(trained, start, weight, self.signature),
+            self._bound_to(round, roll),
+        )
+        mean = self.means.mean(round, nodes, term, bound_to=bound_to)
         if isinstance(mean, Skipped):
             return Pooled(None, without_result(training, mean, 0))
         if training.names is None:  # it has not trained, and learns the arrays' names from others
@@ -80,6 +84,17 @@ class MaskedGroup:
         absent = sorted([*failed, *(slots[node] for node in nodes - mean.members)])
         training = replace(training, examples=mean.weight / len(mean.members))
         return Pooled(mean.model, training, tuple(absent), tuple(failed))
+
+    def _bound_to(self, round: int, roll: Mapping[int, Lack]) -> frozenset[int] | None:
+        """Return the members that the sum must have, if an earlier run has summed this round."""
+        masks = self.means.options.masks
+        if not (masks and masks.repeated and round <= masks.repeated.last):
+            return None
+        if masks.repeated.had_gaps:
+            return frozenset({STRANGER})
+        live = self.plan.live_in(round) or range(self.plan.num_nodes)
+        members = holders(self.plan, round).keys() | masks.repeated.nodes.difference(live)
+        return frozenset(node for node in members if roll.get(node) != Lack.UNTRAINED)
 
     def _stored_mean(self, id: ModelId, training: TrainingOutcome) -> Pooled:
         """Return the mean that this node has published earlier, which may be the only copy."""

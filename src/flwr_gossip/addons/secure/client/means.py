@@ -80,19 +80,21 @@ class MaskedMeans:
         term: Term,
         seal: bytes = b"",
         send_part: Callable[[bytes], None] | None = None,
+        bound_to: frozenset[int] | None = None,
     ) -> Mean | Skipped:
         """Return the mean of the terms of ``nodes``, all of which must make this call.
 
-        ``send_part`` passes the masked sum of this node's part on to the ServerApp.
+        ``send_part`` passes the masked sum of this node's part on to the ServerApp. A sum that is
+        repeated opens only with the members ``bound_to``.
         """
         label = digest(round, term.lengths(self.options.roles), seal)
-        params = replace(SumParams.of_mean(frozenset(nodes)), label=label, seal=seal)
-        if self.options.masks:
-            params = replace(params, bound_to=self.options.masks.bound_to(round))
+        params = replace(
+            SumParams.of_mean(frozenset(nodes)), label=label, seal=seal, bound_to=bound_to
+        )
         transport = replace(self._transport(round, Purpose.UPDATE), given_up=self.given_up)
         if send_part:
             transport = replace(transport, on_sum=lambda part: send_part(pack_part(part)))
-        for survey in range(SURVEYS):  # a further one if most of the weight has dropped out
+        for survey in range(SURVEYS):  # a further survey if most of the weight has dropped out
             addend = _Addend(self.peer_client.context.node, term, self.options, round)
             end, _, model = masked_mean(addend, params, replace(transport, survey=survey))
             if not addend.remaining:
