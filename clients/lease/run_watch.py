@@ -90,7 +90,7 @@ class RunWatch:
         if now >= self._inbox.ended_at + SPREAD_S:
             self._reason = "its ServerApp has ended the run"
         elif stalled_s >= self._patience_s:
-            self._reason = f"its ServerApp is gone, and no round has ended for {stalled_s:.0f} s"
+            self._reason = f"its ServerApp is gone, and has not come back in {stalled_s:.0f} s"
         return self._reason
 
 

@@ -52,7 +52,7 @@ class FlowerStop(Channel):
         elif self.stop.is_revoked:
             return  # other threads of Flower may notice the stop too
         elif not self.stop.keeps_model or os.getppid() != self._parent:
-            self._flower_handler(signum, frame)  # if the parent has died, the sites must train on
+            self._flower_handler(signum, frame)  # if the parent has died, a resume follows
         elif not self._is_probing:
             self._is_probing = True
             threading.Thread(target=self._find_cause, daemon=True).start()

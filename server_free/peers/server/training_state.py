@@ -209,9 +209,8 @@ class TrainingState:
         """Continue as run ``run_no`` after round ``resumed``; return the ids of the dropped models.
 
         Models of rounds after both ``resumed`` and ``kept_round`` are dropped, because the new run
-        trains these rounds again. The other
-        models stay readable, and the new run may replace them. The state of clients, readers and
-        missing nodes belongs to the old run and is cleared.
+        trains these rounds again. The other models stay readable, and the new run may replace them.
+        The state of clients, readers and missing nodes belongs to the old run and is cleared.
 
         Raises ``PeerError`` if the run comes from an outdated copy of the checkpoint, since it
         would drop the models that the newest checkpoint needs.

@@ -4,7 +4,7 @@ A transfer begins when both of its nodes have reached its step, so fast nodes wo
 still train. A lost transfer is repeated after the timeout. A node that stays offline for so long is
 given up, and the others repeat what it has spoiled:
 
-- After an all-to-all exchange, only its group repeats, as much as the description says.
+- After an all-to-all exchange, its members repeat, as much as the description says.
 - After single transfers, some nodes may have parts that others lack. All finish the steps, and
   repeat them without that node. Real nodes also fetch around the gap, which takes longer.
 

@@ -37,6 +37,8 @@ def ends_of(params, arrives):
     members = [Member(n, params, True, b"", lambda _, n=n: inputs[n]) for n in nodes]
     turns = [member.begin() for member in members]
     for position in range(ATTEMPTS * len(Step)):
+        if not any(isinstance(turn, StepMessages) for turn in turns):
+            break
         now = {
             node: turn
             for node, turn in enumerate(turns)
@@ -70,6 +72,14 @@ def test_a_member_drops_out_of_each_attempt(params, left, step):
 
     assert end_with(left).total.head == (2**left - 1,)
     assert isinstance(end_with(left - 1), Skipped)
+
+
+@pytest.mark.slow
+def test_a_large_sum_outlasts_more_than_32_attempts():
+    def arrives(sender, reader, position):
+        return sender < 3 or position < (35 - sender) * len(Step) + Step.PARTS
+
+    assert ends_of(SumParams.of_mean(frozenset(range(36))), arrives)[0].total.head == (7,)
 
 
 def test_a_sum_that_loses_no_member_ends_after_three_attempts(monkeypatch):

@@ -120,6 +120,8 @@ def ends_of(members, deliver):
     """Run a sum; ``deliver(sender, reader, step, message)`` returns what arrives, or None."""
     turns = [member.begin() for member in members]
     for attempt in range(ATTEMPTS):
+        if not any(isinstance(turn, StepMessages) for turn in turns):
+            break
         for step in Step:
             now = {
                 node: turn

@@ -12,7 +12,7 @@ masks, and say so. The simulated clock counts the cost of the protocol, for grou
 - :mod:`.updates` turns a model's update into integers, and :mod:`.metrics` its metrics.
 - :mod:`.pooling` joins the two, for nodes and simulations alike.
 - :mod:`.noise` adds clipped updates with shared noise instead, for central differential privacy.
-- :mod:`.groups` divides a large mean, and :mod:`.sealed_sums` hides a mean from its members.
+- :mod:`.sealed_sums` hides a mean from its members.
 - :mod:`.sizes` computes their traffic, for simulations.
 - :mod:`.client` and :mod:`.server` are the two sides of a run.
 """

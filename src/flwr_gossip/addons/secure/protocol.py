@@ -69,7 +69,7 @@ from .keys import AttemptKeys, public_key_of
 from .masks import Body, Partition, Vector
 from .messages import Ack, Hello, Part, Pass, Release, Sum, SumMessage
 
-ATTEMPTS = 32
+ATTEMPTS = 1024
 """The most attempts of any sum; see :func:`attempts_with`."""
 
 STRANGER = -1
