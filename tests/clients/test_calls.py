@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 from flwr.serverapp.strategy import FedAvg
 
-from flwr_gossip.clients import session
 from flwr_gossip.clients.lease import reporter, serving
 from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.peers import peer_pb2 as pb
@@ -41,8 +40,7 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
     def counted(name: str, method: Any) -> Any:
         async def call(service: Any, request: Any, context: Any) -> Any:
-            is_poll = isinstance(request, pb.BeginRequest) and not request.round
-            if not is_poll and name != "Wait":
+            if name != "Wait":
                 names.append(name)
             return await method(service, request, context)
 
@@ -79,7 +77,7 @@ def costs(calls: list[str], monkeypatch: pytest.MonkeyPatch) -> list[str]:
         monkeypatch.setattr(owner, method, counted)
 
     def new_call(_: Any, __: Any, details: Any) -> list[str]:
-        is_for_a_wait = details.method.endswith(("/Wait", "/Begin"))  # calls has the other Begins
+        is_for_a_wait = details.method.endswith("/Wait")
         return [] if is_for_a_wait else [f"new call {details.method}"]
 
     count(ErrorInterceptor, "intercept_service", new_call)
@@ -93,7 +91,6 @@ def costs(calls: list[str], monkeypatch: pytest.MonkeyPatch) -> list[str]:
         (lasting, "IDLE_S"),
         (redial, "REDIAL_S"),
         (line, "REDIAL_S"),
-        (session, "QUICK_ROUND_S"),
         (reporter, "INTERVAL_S"),
     ):
         monkeypatch.setattr(module, name, 200.0)
@@ -102,14 +99,15 @@ def costs(calls: list[str], monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 PEER = "/flwr_gossip.peers.Peer"
 PATIENT = {"peer_timeout": 50.0}
+ONE_ORDER = {"rounds_per_message": 7, **PATIENT}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "expected"),
     [
-        (lambda: Gossip("ring", evaluate_every=1, **PATIENT), {"PublishWhole": 1, "Ask": 2}),
-        (lambda: serverless(FedAvg(), **PATIENT), {"PublishWhole": 1, "Ask": 3}),
+        (lambda: Gossip("ring", evaluate_every=1, **ONE_ORDER), {"PublishWhole": 1, "Ask": 2}),
+        (lambda: serverless(FedAvg(), **ONE_ORDER), {"PublishWhole": 1, "Ask": 3}),
     ],
     ids=["ring with evaluations", "serverless with evaluations"],
 )
@@ -120,10 +118,10 @@ def test_a_planned_round_needs_no_order_call_or_thread(costs, make, expected) ->
 
 @pytest.mark.slow
 def test_teleportation_opens_a_stream_to_each_holder_at_most_once(costs) -> None:
-    for round in steady_rounds(Teleportation(NODES, "one-peer-exponential", **PATIENT), costs):
+    for round in steady_rounds(Teleportation(NODES, "one-peer-exponential", **ONE_ORDER), costs):
         assert round["PublishWhole"] == NODES
         assert round["Ask"] + round["Fetch"] <= 3 * NODES  # a first request gets the challenge
-        assert not round.keys() & {"Begin", "order", "Attach"}
+        assert not round.keys() & {"order", "Attach"}
     # With those to the own peers.
     assert costs.count(f"new call {PEER}/Ask") <= NODES * NODES
 
@@ -144,14 +142,13 @@ def test_an_ordered_round_keeps_its_streams(costs) -> None:
     [
         ("small parts", {"PublishWhole": 2, "Fetch": 6}),
         ("large parts", {"HandOver": 2, "Fetch": 6}),
-        ("whole", {"PublishWhole": 1, "Fetch": 3, "Begin": 1}),
+        ("whole", {"PublishWhole": 1, "Fetch": 3}),
     ],
 )
 def test_the_calls_of_an_exact_average(
     calls: list[str], monkeypatch: pytest.MonkeyPatch, way: str, expected: dict[str, int]
 ) -> None:
     monkeypatch.setattr(fetch, "MIN_ASK_CEILING_S", inf)  # on a busy machine, a Fetch follows some
-    monkeypatch.setattr(session, "QUICK_ROUND_S", 0.0)
     if way != "whole":
         monkeypatch.setattr(parts, "MIN_PART_BYTES", 1)
         monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
@@ -166,11 +163,3 @@ def test_the_calls_of_an_exact_average(
     for start, end in pairwise(marks[1:]):
         assert Counter(calls[start:end]) == {name: NODES * n for name, n in expected.items()}
     assert len(marks) == ROUNDS
-
-
-@pytest.mark.slow
-def test_a_segment_of_one_round_does_not_ask_for_its_end(calls: list[str]) -> None:
-    with peers(2) as hosts:
-        deployed(Gossip("complete", rounds_per_message=1), hosts, None, 2)
-    assert "PublishWhole" in calls
-    assert "Begin" not in calls

@@ -19,7 +19,6 @@ from flwr_gossip.server_free.peers.orders.connections import OrderConnections
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip
-from flwr_gossip.strategies.control.stopping import current_stop
 from support.apps import initial, over_grpc, peers, quadratic_app
 from support.patience import wait_until
 
@@ -179,26 +178,3 @@ def test_healthy_sites_stop_waiting_for_a_hanging_one(monkeypatch, options):
             wait_until(lambda: len(serving._in_work.keys() - earlier) == 1)
         finally:
             is_released.set()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("is_stopped", [False, True])
-def test_only_a_stopped_server_app_ends_the_sites_work_when_it_exits(monkeypatch, is_stopped):
-    told, close = [], OrderConnections.close
-
-    def noting(self, ends_work=True):
-        told.append(ends_work)
-        close(self, ends_work)
-
-    def terminate(round, result):
-        if is_stopped:
-            current_stop().request()
-        raise SystemExit  # as Flower does at SIGTERM
-
-    monkeypatch.setattr(OrderConnections, "close", noting)
-    with ExitStack() as stack:
-        hosts = [stack.enter_context(PeerHost(own_key=True)) for _ in range(2)]
-        grid = stack.enter_context(InProcessGrid(quadratic_app(), 2, **over_grpc(hosts)))
-        with pytest.raises(SystemExit):
-            Gossip("complete").start(grid, initial("float64"), 3, on_round=terminate)
-    assert told[0] == is_stopped
