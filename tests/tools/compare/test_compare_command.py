@@ -368,7 +368,11 @@ def test_a_converted_project_keeps_its_period_like_the_candidate(trials_of, tmp_
         converted, tried = run(CONVERTED, **limits), run(GOSSIP, **limits)
 
     assert converted.error == tried.error == ""
-    assert converted.curve == tried.curve  # the times too, so both pay for the same evaluations
+    assert [point.metrics for point in converted.curve] == [point.metrics for point in tried.curve]
+    # Both pay for the same evaluations, of 0.65 s each. Whether that time is estimated, to within
+    # microseconds, depends on when the run has written its last row.
+    times = [[point.seconds for point in trial.curve] for trial in (converted, tried)]
+    assert times[0] == pytest.approx(times[1], abs=1e-4)
 
 
 @pytest.mark.slow
