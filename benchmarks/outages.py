@@ -13,9 +13,10 @@ Each event gets a run of its own, which is then recomputed in numpy. It passes i
 - it ends by itself with the model of the unbroken run. If the event hits a site or a half, that one
   may miss rounds, and the model is the reference's without the rounds that the result names.
   Such an event may also cost all sites the one masked sum that it interrupts;
-- no site trains more than one order twice, loses its state, or trains apart: from another model
-  than the reference's, or while it and others do without each other. An order is one masked round,
-  or up to 30 s of Gossip.
+- no site trains more than one order twice, or loses its state. An order is one masked round, or up
+  to 30 s of Gossip;
+- a site trains apart only in one order, whose work is discarded. It is apart if it begins with
+  another model than the reference's, or if it and others do without each other.
 
 "Until back" counts the rounds that a site that was left out misses once it is able to take part.
 That is 5 s after its network is back, or 20 s (two Flower messages) after its SuperNode connects.

@@ -123,9 +123,7 @@ def provide_for_final_model(
     if work.fault or not progress.completed or any(r.training.awaits_form for r in work.rounds):
         return
     save_request = EvaluationRequest(
-        run=structs.replace(
-            request.run, layout=progress.layout, nodes=structs.replace(request.run.nodes, voters=())
-        ),
+        run=structs.replace(request.run, layout=progress.layout),
         node=request.node,
         checkpoint=request.checkpoint,
         routes=structs.replace(request.routes, probe=[]),

@@ -1,9 +1,9 @@
 """Snapshots ``Context.state``, and rolls it back if the ServerApp retries an order.
 
-If an order fails after the ServerApp has dropped the arrays that the train function does not
-return, it may be retried with all arrays. Only an order that may be retried has a snapshot, and its
-attempts share the id ``ArrayLayout.attempt``. The snapshot is in the node's Flower context only
-between messages, when no user code runs.
+A deployment repeats an order after a split network. And if an order fails after the ServerApp has
+dropped the arrays that the train function does not return, it may be retried with all arrays. Only
+an order that may be retried has a snapshot, and its attempts share the id ``ArrayLayout.attempt``.
+The snapshot is in the node's Flower context only between messages, when no user code runs.
 """
 
 from __future__ import annotations
@@ -28,21 +28,23 @@ def take_copy(state: RecordDict) -> dict[str, Any]:
 
 @contextmanager
 def repeatable(
-    state: RecordDict, attempt: str, previous: dict[str, Any]
+    state: RecordDict, attempt: str, run_no: int, previous: dict[str, Any]
 ) -> Iterator[Callable[[], None]]:
     """Yield a function that snapshots the state, or restores this order's ``previous`` snapshot.
 
-    Call it after a resumed run has restored the state. The privacy count is never rolled back.
+    Only a new ``run_no`` rolls back: the probes after an order have its ``attempt`` too. Call the
+    function after a resumed run has restored the state. The privacy count is never rolled back.
     """
     marker = _PREFIX + attempt
     snapshot = dict(previous) if marker in previous else {}
 
     def begin() -> None:
-        if snapshot:
+        if snapshot and snapshot[marker]["run"] != run_no:
+            snapshot[marker] = ConfigRecord({"run": run_no})
             records = {k.removeprefix(f"{marker}."): v for k, v in snapshot.items() if k != marker}
             replace_state(state, RecordDict(deepcopy(records)))
-        elif attempt:
-            snapshot[marker] = ConfigRecord()  # the state may be empty
+        elif attempt and not snapshot:
+            snapshot[marker] = ConfigRecord({"run": run_no})
             for key, record in state.items():
                 if not key.startswith(BUDGET_RECORD):
                     snapshot[f"{marker}.{key}"] = deepcopy(record)  # arrays share their bytes

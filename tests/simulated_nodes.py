@@ -11,13 +11,11 @@ from random import Random
 
 from flwr.app import Error, RecordDict
 
-from flwr_gossip.server_free.connectivity.quorum import PauseState, has_majority
 from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.server_free.messages import JoinReply
-from flwr_gossip.server_free.messages.leases import LeaseReply
+from flwr_gossip.server_free.messages.leases import Absences, LeaseReply
 from flwr_gossip.server_free.peers.orders.events import ClientReport, Connected, Gone, Unanswered
 from flwr_gossip.strategies.control.machine import actions
-from flwr_gossip.strategies.control.machine.arbiter import OrderState
 from flwr_gossip.strategies.control.machine.control import REPEAT_S, Control
 from flwr_gossip.strategies.control.machine.failure_detector import ConnectionState, HealthCheck
 from flwr_gossip.strategies.control.machine.lease_config import LeaseConfig
@@ -51,6 +49,8 @@ class Client:
     taken: int = 0
     order: str | None = None
     done_at: float = 0.0
+    linked_at: dict = field(default_factory=dict)
+    """Node -> the last time in this order at which its peer has answered, or the order's start."""
     unsent: bytes = b""
 
 
@@ -70,7 +70,6 @@ class Site:
     client: Client | None = None
     inbox: deque = field(default_factory=deque)
     outbox: deque = field(default_factory=deque)
-    pause: PauseState | None = None
     leases: int = 0
     questions: int = 0
 
@@ -83,22 +82,17 @@ class Order:
     began: float
     replied: set = field(default_factory=set)
     failed: dict = field(default_factory=dict)
-    sides: dict = field(default_factory=dict)
-    """Node -> those with which it has trained."""
     ended: float = math.inf
 
 
 class Deployment:
     """Node numbers and Flower node ids are the same here."""
 
-    def __init__(
-        self, num_nodes, script=(), *, rounds_per_lease=None, has_more_rounds=False, seed=0, **terms
-    ):
+    def __init__(self, num_nodes, script=(), *, rounds_per_lease=None, seed=0, **terms):
         self.terms = LeaseConfig(TIMEOUT_S, PEER_TIMEOUT_S, rounds_per_lease, **terms)
         self.control = Control(self.terms, Random(seed))
         self.now = 0.0
         self.script = deque(sorted(script, key=lambda event: event[0]))
-        self.has_more_rounds = has_more_rounds
         self.lacks_relay = self.is_stopped = False
         self.sites = [Site() for _ in range(num_nodes)]
         self.live = set(range(num_nodes))
@@ -137,7 +131,7 @@ class Deployment:
         self.cut(*nodes)
         for site in self._sites(nodes):
             site.has_lost_message |= bool(site.client or site.outbox)
-            site.client, site.pause = None, None
+            site.client = None
             site.outbox.clear()
 
     def kill(self, *nodes):
@@ -216,47 +210,21 @@ class Deployment:
                 self._act(actions.Forward(parcel), is_direct=True)
         deadline = self._without_outages() + TIMEOUT_S
         while awaited and self._stopwatch() < deadline:
-            step_s = self._step()
+            self._step()
             for node in [node for node, id in awaited.items() if self.answers[id]]:
                 reply = self.answers[awaited.pop(node)][0]
                 if isinstance(reply, Error):
                     self._fail(node, reply.reason)
+                    control.tell(awaited, Absences(failed=frozenset(order.failed)))
                 else:
                     order.replied.add(node)
-            pauses = self._pauses(awaited)
-            deadline += step_s if pauses and not control.detector.outage else 0.0
-            self._arbitrate(order, set(awaited), pauses)
         for node in awaited:
             self._fail(node, "timeout")
         control.withdraw(list(awaited.values()))
-        control.end_order(len(self.orders))
         order.ended = self.now
-
-    def _pauses(self, awaited):
-        pauses = {node: self.sites[node].pause for node in awaited if self._line_of(node)}
-        return {node: pause for node, pause in pauses.items() if pause}
-
-    def _arbitrate(self, order, awaited, pauses):
-        nodes = range(len(self.sites))
-        state = OrderState(
-            node_ids=nodes,
-            nodes={node: node for node in nodes},
-            live=frozenset(self.live),
-            voters=order.asked,
-            recipients=order.asked,
-            awaited=awaited,
-            pauses=pauses,
-            silence_s=PEER_TIMEOUT_S,
-            has_more_rounds=self.has_more_rounds,
-            has_turns=self.has_more_rounds,
-        )
-        for node, reason in self.control.arbitrate(len(self.orders), state).absent.items():
-            self._fail(node, reason)
-        self._take_actions()
 
     def _fail(self, node, reason):
         self.live.discard(node)
-        self.orders[-1].replied.discard(node)
         self.orders[-1].failed[node] = reason
 
     def _without_outages(self):
@@ -292,7 +260,6 @@ class Deployment:
             HealthCheck(self._online(), lines, self.lacks_relay, self.is_stopped, self.now)
         )
         self._take_actions()
-        return step_s
 
     def _take_actions(self):
         for action in self.control.take_actions():
@@ -316,7 +283,7 @@ class Deployment:
                 line.num_sent += 1
                 line.without = frozenset()
             case actions.Tell(_, note) if line:
-                line.without = note.given_up
+                line.without = note.failed
             case actions.Dismiss():
                 line.dismissed = line.num_sent
             case actions.HangUp(node):
@@ -341,7 +308,7 @@ class Deployment:
 
     def _reply(self, site, body):
         site.outbox.append((site.client.message, body))
-        site.client, site.pause = None, None
+        site.client = None
 
     def _pull(self):
         detector, replies = self.control.detector, []
@@ -426,8 +393,8 @@ class Deployment:
             if not line.is_heard:
                 line.is_heard = True
                 self.control.add_event(Connected(node))
-        if client.order and self.now >= client.done_at and self._may_finish(node, line, client):
-            client.unsent, client.order, site.pause = client.order.encode(), None, None
+        if client.order and self._may_finish(node, line, client):
+            client.unsent, client.order = client.order.encode(), None
         if line and client.unsent:
             self.control.add_event(ClientReport(node, client.taken, client.unsent, is_final=True))
             client.unsent = b""
@@ -435,6 +402,8 @@ class Deployment:
             return
         if line and line.queue:
             client.order, client.done_at = line.queue.popleft(), self.now + WORK_S
+            asked = self.orders[int(client.order.split("/")[0]) - 1].asked
+            client.linked_at = dict.fromkeys(asked, self.now)
             client.taken += 1
             self.ran[client.order] += 1
         elif not line and (ending := self._ending(node, client)):
@@ -451,19 +420,18 @@ class Deployment:
         return "silent" if self.now >= client.heard_at + self.terms.silence_s else None
 
     def _may_finish(self, node, line, client):
-        """Let a client that lacks models pause, unless its side is a majority or was chosen."""
-        site, number = self.sites[node], int(client.order.split("/")[0])
-        order = self.orders[number - 1]
+        """Let a client that has trained finish, once each peer answers or has been given up."""
+        linked = {one for one in client.linked_at if self._are_linked(node, one)}
+        client.linked_at |= dict.fromkeys(linked, self.now)
+        if self.now < client.done_at:
+            return False
         if line and line.dismissed >= client.taken:
             return True
-        down = frozenset(one for one in order.asked if self.sites[one].is_dead)
-        heard = frozenset(one for one in order.asked if self._are_linked(node, one))
-        lacking = order.asked - heard - down - (line.without if line else frozenset())
-        if not lacking or has_majority(order.asked, heard, down):
-            order.sides[node] = heard
-            return True
-        site.pause = PauseState(round=number, awaited=lacking, heard=heard, down=down)
-        return False
+        lacking = client.linked_at.keys() - linked - (line.without if line else frozenset())
+        return all(
+            self.sites[one].is_dead or self.now >= client.linked_at[one] + PEER_TIMEOUT_S
+            for one in lacking
+        )
 
     def _are_linked(self, node, other):
         first, second = self.sites[node], self.sites[other]

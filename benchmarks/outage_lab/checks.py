@@ -147,10 +147,12 @@ class _Run:
         self._is_left_out = mixing.left_out()
         self._digests = reference.digests
         self._first: dict[tuple[int, int], Training] = {}
+        self._last: dict[tuple[int, int], Training] = {}
         self._began: dict[int, float] = {}
         self._ended: dict[int, float] = {}
         for one in trainings:
             self._first.setdefault((one.site, one.round), one)
+            self._last[one.site, one.round] = one
             self._began.setdefault(one.round, one.began)
             self._ended.setdefault(one.round, one.ended)
         # A fault also hits the rounds before it, until each site has heard of each other's model.
@@ -202,7 +204,9 @@ class _Run:
             misses.append(f"a site trained {twice} rounds twice")
         for site in SITES:
             own = [one for one in self._during(began, end) if one.site == site]
-            if apart := [one.round for one in own if self._is_apart(one)]:
+            apart = [one.round for one in own if self._is_apart(one)]
+            is_kept = any(self._counts(one) for one in own if self._is_apart(one))
+            if is_kept or len(apart) > (self._order_rounds if incident else 0):
                 misses.append(f"site {site} trained apart in {_rounds_text(apart)}")
             if stale := [one.round for one in own if not self._has_its_state(one)]:
                 misses.append(f"site {site} had the wrong state in {_rounds_text(stale)}")
@@ -249,6 +253,11 @@ class _Run:
         goes_on = self._mixing.matrices[before, site, site] > 0  # a site that returns does not
         is_alone = num_missing and goes_on and self._is_left_out[before, site]
         return bool(is_alone or 2 * num_missing > len(SITES))
+
+    def _counts(self, training: Training) -> bool:
+        """Return whether it is in the final model, and was neither repeated nor left out."""
+        is_last = self._last[training.site, training.round] is training
+        return is_last and bool(self._counted[training.round - 1, training.site])
 
     def _has_its_state(self, training: Training) -> bool:
         """Return whether its state has all earlier rounds that count, and no later one."""

@@ -124,21 +124,26 @@ def recompute(mixing: Mixing, trainings: Sequence[Training] = ()) -> Reference:
     """Return the run of the app with these means.
 
     A site's state must have each training that counts, once. Its other trainings may be in it or
-    not, as with a reply that FedAvg has lost. Only that is taken from the ledger.
+    not, as with a reply that FedAvg has lost. Only that is taken from the ledger, and which models
+    the site had for these other trainings.
     """
     state_of = {(one.site, one.round): one.state_of for one in trainings}
-    z = np.tile(initial()["weights"], (len(SITES), 1))
+    began_with = {(one.site, one.round): one.digest for one in trainings}
+    z = h = np.tile(initial()["weights"], (len(SITES), 1))
     # For each site: round -> the state after it, from its last training that counts.
     states = [{0: Local.new(initial()["norm"])} for _ in SITES]
     digests = [[digest(model) for model in z]]
     for round, (matrix, counts) in enumerate(
         zip(mixing.matrices, mixing.counted(), strict=True), 1
     ):
-        h = z.copy()
+        previous, h = h, z.copy()
         for site, own in enumerate(states):
             if counts[site] or (site, round) in state_of:
                 before = own.get(state_of.get((site, round), -1), own[min(own)])
-                h[site], after = step(z[site], before, site, round)
+                starts = [z[site], *(() if counts[site] else (previous[site] + previous) / 2)]
+                given = np.array(began_with.get((site, round), 0.0))
+                start = min(starts, key=lambda model: np.abs(given - digest(model)).max())
+                h[site], after = step(start, before, site, round)
                 if counts[site]:
                     own.clear()
                 own[round] = after

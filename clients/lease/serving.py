@@ -7,8 +7,6 @@ message whose run is gone.
 
 from __future__ import annotations
 
-import math
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from logging import WARNING
@@ -47,7 +45,6 @@ class _Work:
     number: int
     watch: RunWatch
     if_silent: Callable[[], None] | None = None  # the callback of if_server_is_silent
-    paused_at: float = -math.inf  # the time of the latest expect_call
 
 
 _in_work: dict[str, _Work] = {}
@@ -91,23 +88,6 @@ def if_server_is_silent(metadata: Metadata, work: Callable[[], None]) -> None:
     """Schedule ``work`` to run after the reply to a message, if the ServerApp then stays silent."""
     if entry := _in_work.get(metadata.message_id):
         entry.if_silent = work
-
-
-def expect_call(metadata: Metadata) -> None:
-    """Keep the lease of a paused site for a little longer, so that the ServerApp can call again.
-
-    A site that was left behind ends its message as soon as it reaches its neighbours. By then its
-    lease has been silent for the whole pause, and rejoining without a lease takes two Flower
-    messages.
-    """
-    if entry := _in_work.get(metadata.message_id):
-        entry.paused_at = time.monotonic()
-
-
-def is_hung_up(metadata: Metadata) -> bool:
-    """Return whether the lease has ended or its connection was closed, as when a run is gone."""
-    entry = _in_work.get(metadata.message_id)
-    return entry is not None and (entry.inbox.is_hung_up or entry.inbox.ended_at < math.inf)
 
 
 def send_interim(metadata: Metadata, content: RecordDict) -> bool:
@@ -163,7 +143,6 @@ class _Lease:
     _taken: int = 0
     _reply: bytes = b""  # the last one, until the ServerApp has it
     _if_silent: Callable[[], None] | None = None
-    _paused_at: float = -math.inf
     _watch: RunWatch = field(init=False)
 
     def __post_init__(self) -> None:
@@ -204,9 +183,6 @@ class _Lease:
     def _handle_silence(self) -> bool:
         """Run the silence callback if it is due, and return whether to keep waiting."""
         silent_s, patience_s = self.inbox.silent_s, self._patience_s()
-        expects_call = time.monotonic() < self._paused_at + self.request.hung_up_s
-        if expects_call and not self._watch.why_gone():
-            return True
         if self._if_silent is None or silent_s < min(self.request.call_s, patience_s):
             return silent_s < patience_s
         work, self._if_silent = self._if_silent, None
@@ -239,7 +215,6 @@ class _Lease:
         finally:
             work = _in_work.pop(message.metadata.message_id)
             self._if_silent = work.if_silent
-            self._paused_at = work.paused_at
         self.inbox.report(number, self._reply)
         return True
 

@@ -33,8 +33,6 @@ class Absences(msgspec.Struct, frozen=True):
     It replaces earlier notices about the same order.
     """
 
-    given_up: frozenset[int] = frozenset()
-    """The nodes without which a paused client is to continue."""
     unheard: frozenset[int] = frozenset()
     """The nodes that the ServerApp currently hears nothing from, although it hears most others."""
     failed: frozenset[int] = frozenset()

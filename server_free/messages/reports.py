@@ -15,7 +15,6 @@ import msgspec
 
 from flwr_gossip.server_free.arrays.layouts import Names
 from flwr_gossip.server_free.arrays.models import Signature
-from flwr_gossip.server_free.connectivity.quorum import PauseState
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.reachability import Probed
 from flwr_gossip.server_free.sections.secure_sums import SumReport
@@ -224,6 +223,8 @@ class TrafficFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         Holder -> whether its latest model came through a relay; empty in a run without a relay.
     indirect : tuple of int
         The nodes that have a public port, but that this node does not reach there.
+    silent : tuple of int
+        The nodes whose peers have not answered a fetch in time.
     probed : Probed
         The results of the node's connection probes.
     repeated_s : float
@@ -235,6 +236,7 @@ class TrafficFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     relayed: dict[Count, Count] = {}
     is_relayed: dict[Count, bool] = {}
     indirect: tuple[Count, ...] = ()
+    silent: tuple[Count, ...] = ()
     probed: Probed = Probed()
     repeated_s: Seconds = 0.0
 
@@ -317,12 +319,3 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             reason = sanitize(str(error), MAX_TEXT)
             raise PlanError(f"the section {name!r} of its report is invalid: {reason}") from None
-
-
-class PauseReport(Payload, frozen=True, kw_only=True):
-    """Reports mid-segment that a node has paused because of lost connections, or has resumed."""
-
-    KIND: ClassVar[str] = "pause report"
-    READER: ClassVar[str] = SERVER
-
-    pause: PauseState | None = None

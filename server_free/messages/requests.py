@@ -48,6 +48,7 @@ class RunAttempt(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     run_no: int = 0
     first_run_no: int = 0
     discarded: str = ""
+    dropped_order: int = 0
 
 
 class RunNodes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -59,9 +60,8 @@ class RunNodes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         The address of each node's peer, and the member list; see :class:`.RunContext`.
     lost : dict of int to str
         Node -> reason, of the nodes that are considered dead and not waited for.
-    voters : tuple of int
-        The nodes that count toward a client's quorum when its connections are lost. Without any, it
-        never pauses.
+    void : dict of int to int
+        Node -> the last round that it may have trained while it was cut off.
     has_returns : bool
         Whether some nodes have not finished the previous segment, and so are missing its last
         models.
@@ -74,7 +74,7 @@ class RunNodes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     addresses: tuple[str, ...]
     members: Membership = Membership()
     lost: dict[int, str] = {}
-    voters: tuple[int, ...] = ()
+    void: dict[int, int] = {}
     has_returns: bool = False
     names: dict[int, str] = {}
     have_initial: bool = True

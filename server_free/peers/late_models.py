@@ -122,7 +122,7 @@ class AwaitedModel:
         if context.relays:  # no node will still be starting when the marker is used
             context = replace(context, relays=replace(context.relays, starting=()))
         fields = asdict(replace(self, context=context))
-        for name in ("kept_round", "first_run_no"):  # the run has registered with the peer by now
+        for name in ("kept_round", "first_run_no", "void", "dropped_order"):  # only for training
             del fields["context"][name]
         text = to_json({"format": AWAITED_MODEL.number, **fields})
         write_atomic(awaited_path(folder, context.training, context.node), [text])

@@ -113,22 +113,18 @@ class ProbeRequest(_message.Message):
     def __init__(self, protocol: _Optional[int] = ..., training: _Optional[str] = ..., requester: _Optional[int] = ..., holder: _Optional[int] = ..., run: _Optional[bytes] = ..., nonce: _Optional[bytes] = ..., token: _Optional[bytes] = ..., address: _Optional[str] = ..., members_version: _Optional[int] = ...) -> None: ...
 
 class ProbeReply(_message.Message):
-    __slots__ = ("version", "protocol", "known", "kind", "reason", "has_same_order", "has_gone_on")
+    __slots__ = ("version", "protocol", "known", "kind", "reason")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     KNOWN_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
-    HAS_SAME_ORDER_FIELD_NUMBER: _ClassVar[int]
-    HAS_GONE_ON_FIELD_NUMBER: _ClassVar[int]
     version: str
     protocol: int
     known: bool
     kind: str
     reason: str
-    has_same_order: bool
-    has_gone_on: bool
-    def __init__(self, version: _Optional[str] = ..., protocol: _Optional[int] = ..., known: bool = ..., kind: _Optional[str] = ..., reason: _Optional[str] = ..., has_same_order: bool = ..., has_gone_on: bool = ...) -> None: ...
+    def __init__(self, version: _Optional[str] = ..., protocol: _Optional[int] = ..., known: bool = ..., kind: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Envelope(_message.Message):
     __slots__ = ("call", "visit", "sealed", "notice")
@@ -185,20 +181,18 @@ class LeaveReply(_message.Message):
     def __init__(self) -> None: ...
 
 class State(_message.Message):
-    __slots__ = ("started", "round", "waiting", "working_s", "busy", "paused")
+    __slots__ = ("started", "round", "waiting", "working_s", "busy")
     STARTED_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
     WORKING_S_FIELD_NUMBER: _ClassVar[int]
     BUSY_FIELD_NUMBER: _ClassVar[int]
-    PAUSED_FIELD_NUMBER: _ClassVar[int]
     started: bool
     round: int
     waiting: bool
     working_s: float
     busy: bool
-    paused: bool
-    def __init__(self, started: bool = ..., round: _Optional[int] = ..., waiting: bool = ..., working_s: _Optional[float] = ..., busy: bool = ..., paused: bool = ...) -> None: ...
+    def __init__(self, started: bool = ..., round: _Optional[int] = ..., waiting: bool = ..., working_s: _Optional[float] = ..., busy: bool = ...) -> None: ...
 
 class Absent(_message.Message):
     __slots__ = ("kind", "reason")
@@ -272,7 +266,7 @@ class DescribeReply(_message.Message):
     def __init__(self, address: _Optional[str] = ..., version: _Optional[str] = ..., protocol: _Optional[int] = ..., tls: bool = ..., certfile: _Optional[str] = ..., keyfile: _Optional[str] = ..., ca_certfile: _Optional[str] = ..., save_models: _Optional[str] = ..., failed_writes: _Optional[int] = ..., certificate: _Optional[str] = ..., closed: bool = ..., direct: bool = ..., has_store: bool = ..., max_bytes: _Optional[int] = ..., authority: _Optional[str] = ...) -> None: ...
 
 class OpenRequest(_message.Message):
-    __slots__ = ("training", "key", "addresses", "segment", "final", "resumed", "run_no", "checkpoint", "num_slots", "tickets", "members", "kept_round")
+    __slots__ = ("training", "key", "addresses", "segment", "final", "resumed", "run_no", "checkpoint", "num_slots", "tickets", "members", "kept_round", "dropped_order")
     TRAINING_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
@@ -285,6 +279,7 @@ class OpenRequest(_message.Message):
     TICKETS_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     KEPT_ROUND_FIELD_NUMBER: _ClassVar[int]
+    DROPPED_ORDER_FIELD_NUMBER: _ClassVar[int]
     training: str
     key: bytes
     addresses: _containers.RepeatedScalarFieldContainer[str]
@@ -297,7 +292,8 @@ class OpenRequest(_message.Message):
     tickets: _containers.RepeatedScalarFieldContainer[bytes]
     members: Membership
     kept_round: int
-    def __init__(self, training: _Optional[str] = ..., key: _Optional[bytes] = ..., addresses: _Optional[_Iterable[str]] = ..., segment: _Optional[str] = ..., final: bool = ..., resumed: _Optional[int] = ..., run_no: _Optional[int] = ..., checkpoint: _Optional[int] = ..., num_slots: _Optional[int] = ..., tickets: _Optional[_Iterable[bytes]] = ..., members: _Optional[_Union[Membership, _Mapping]] = ..., kept_round: _Optional[int] = ...) -> None: ...
+    dropped_order: int
+    def __init__(self, training: _Optional[str] = ..., key: _Optional[bytes] = ..., addresses: _Optional[_Iterable[str]] = ..., segment: _Optional[str] = ..., final: bool = ..., resumed: _Optional[int] = ..., run_no: _Optional[int] = ..., checkpoint: _Optional[int] = ..., num_slots: _Optional[int] = ..., tickets: _Optional[_Iterable[bytes]] = ..., members: _Optional[_Union[Membership, _Mapping]] = ..., kept_round: _Optional[int] = ..., dropped_order: _Optional[int] = ...) -> None: ...
 
 class Membership(_message.Message):
     __slots__ = ("version", "certificates", "removed")
@@ -367,14 +363,12 @@ class Attached(_message.Message):
     def __init__(self, attachment: _Optional[int] = ..., peer: _Optional[_Union[DescribeReply, _Mapping]] = ..., max_bytes: _Optional[int] = ..., known_missing: _Optional[_Mapping[int, str]] = ..., gateway: _Optional[str] = ...) -> None: ...
 
 class WaitRequest(_message.Message):
-    __slots__ = ("attachment", "waiting", "paused")
+    __slots__ = ("attachment", "waiting")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
-    PAUSED_FIELD_NUMBER: _ClassVar[int]
     attachment: int
     waiting: bool
-    paused: bool
-    def __init__(self, attachment: _Optional[int] = ..., waiting: bool = ..., paused: bool = ...) -> None: ...
+    def __init__(self, attachment: _Optional[int] = ..., waiting: bool = ...) -> None: ...
 
 class WaitReply(_message.Message):
     __slots__ = ()

@@ -217,6 +217,12 @@ class RunContext:
     cut : Mapping[int, str] (default: none)
         Node -> reason: the disconnected nodes. This client does not fetch from them, since one of
         the two nodes cannot reach the other's peer. They are never reported to others.
+    void : Mapping[int, int] (default: none)
+        Node -> the last round that it may have trained while it was cut off. Nobody reads its
+        models up to that round.
+    dropped_order : int (default: 0)
+        The version of the member list with which a repeated order was first sent. The peer drops
+        the averages that were stored since then.
     unread_by : frozenset[int] (default: none)
         The nodes that do not read this client's models. The peer does not keep models for them.
     relays : RelayAccess, optional
@@ -258,6 +264,8 @@ class RunContext:
     readers: frozenset[int] = frozenset()
     kept_round: int = 0
     first_run_no: int = -1
+    void: Mapping[int, int] = field(default_factory=dict, hash=False)
+    dropped_order: int = 0
 
     def __post_init__(self) -> None:
         if not self.training:
@@ -373,6 +381,8 @@ class Traffic:
         Holder -> the fetched bytes that came through a relay.
     indirect : tuple[int, ...]
         The nodes that could not be reached directly, as in :class:`RelayAccess`.
+    silent : tuple[int, ...]
+        The nodes whose peers have not answered a fetch in time.
     rates, peak_rates : Mapping[int, float]
         Holder -> bytes per second: over the timed parts, and in the fastest transfer, measured from
         the request.
@@ -389,6 +399,7 @@ class Traffic:
     waited_s: float = 0.0
     relayed: Mapping[int, int] = field(default_factory=dict)
     indirect: tuple[int, ...] = ()
+    silent: tuple[int, ...] = ()
     rates: Mapping[int, float] = field(default_factory=dict)
     peak_rates: Mapping[int, float] = field(default_factory=dict)
     is_relayed: Mapping[int, bool] = field(default_factory=dict)
@@ -408,6 +419,7 @@ class Traffic:
             self.waited_s + later.waited_s,
             dict(Counter(self.relayed) + Counter(later.relayed)),
             later.indirect,
+            tuple({*self.silent, *later.silent}),
             {**self.rates, **later.rates},
             dict(Counter(self.peak_rates) | Counter(later.peak_rates)),
             {**self.is_relayed, **later.is_relayed},
@@ -488,8 +500,6 @@ class NotReady:
         reveals a hung client, whose peer goes on sending heartbeats.
     busy : bool (default: False)
         Whether the holder's client has not started because its SuperNode works for another run.
-    paused : bool (default: False)
-        Whether the holder's client waits for its connections to come back.
     """
 
     started: bool
@@ -498,7 +508,6 @@ class NotReady:
     waiting: bool = False
     working_s: float = field(default=0.0, compare=False)
     busy: bool = False
-    paused: bool = False
 
     def at_work(self, within_s: float) -> bool:
         """Return whether the client waits for others or made progress in the last ``within_s``."""

@@ -236,7 +236,6 @@ def _from_state(state: pb.State, known_missing: Mapping[int, str]) -> NotReady:
         state.waiting,
         state.working_s,
         state.busy,
-        state.paused,
     )
 
 
@@ -248,7 +247,6 @@ def _to_state(state: NotReady) -> tuple[pb.State, dict[int, str]]:
         waiting=state.waiting,
         working_s=state.working_s,
         busy=state.busy,
-        paused=state.paused,
     )
     return message, dict(islice(state.known_missing.items(), MAX_NAMED))
 

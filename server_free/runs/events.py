@@ -33,10 +33,11 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     kind : str
         "start": the training begins. "resume": a new run continues it; ``began`` is the time of the
         previous run's last entry. "outage": the ServerApp cannot reach the nodes. "pause": they
-        wait for each other. "absence": the run goes on without them, until their "return". "join"
-        and "removal": they enter the run, or leave it for good. "group": they are the members of
-        the secure sums from this round on. "retry": their sum took several attempts. "skip" and
-        "evaluation skip": no node has unmasked the sum of the training, or of its evaluation.
+        wait for connections, or for more nodes. "absence": the run goes on without them, until
+        their "return". "join" and "removal": they enter the run, or leave it for good. "group":
+        they are the members of the secure sums from this round on. "retry": their sum took several
+        attempts. "skip" and "evaluation skip": no node has unmasked the sum of the training, or of
+        its evaluation.
     round : int
         The first round that it affects.
     nodes : tuple of int

@@ -103,6 +103,8 @@ class Masks(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_simulated: bool = False
     """True if the nodes share one peer, and so add up the same integers without masks."""
     repeated: RepeatedSums | None = None
+    needs_all: bool = False
+    """True if the order is repeated after a split network has cost its sum."""
 
 
 class Unsummed(msgspec.Struct, frozen=True):

@@ -15,7 +15,7 @@ lease ends
   code has let a minute pass without a round or an evaluation.
 - on one node, 20 s after the ServerApp has closed its connection, as it does when it is killed;
   after two minutes of mere silence; or if its own peer is gone for ``peer_timeout``. After an
-  outage, a new lease follows. A node whose pause has just ended waits 20 s for another call.
+  outage, a new lease follows.
 
 The leases of converted ``start_client`` scripts, whose state is in their processes, end only with
 the run or after a failure. After ``flwr stop`` or an abort, :mod:`.stopping` may end all earlier.

@@ -101,6 +101,8 @@ def readmit(run: TrainingRun) -> None:
     """Let nodes return, join and leave, and notify the peers before any model is read."""
     roster, state = run.roster, run.state
     change = run.planner.arrivals.poll(state.plan, None if state.is_over else state.last + 1)
+    for node in run.splits.leave_out_still_apart(set(change.returned) - change.relocated):
+        change.returned.remove(node)
     if not (change.removed or change.returned or change.relocated):
         return
     newcomers = roster.members[len(roster.members) - len(change.plan.joined) :]

@@ -90,6 +90,11 @@ class Connections:
         for failure in failures:
             del self._unreachable[failure.reader, failure.holder]
 
+    def forget_outages(self) -> None:
+        """Forget the failed probes of pairs that have connected before."""
+        for pair in self._unreachable.keys() & self._ever_connected:
+            del self._unreachable[pair]
+
     def never_connected(self, reader: int, holder: int) -> bool:
         """Return whether all probes of this pair have failed."""
         pair = reader, holder

@@ -1,8 +1,7 @@
 """Tracks the progress of a running segment at the ServerApp, from the nodes' interim reports.
 
 A node with a lease sends these reports while it trains, ahead of its final reply. They provide live
-metrics and extend the reply deadline. A node also reports when it *pauses* to wait for lost
-connections.
+metrics and extend the reply deadline.
 
 A round has ended when each of its nodes has reported it, or will report nothing more. Its metrics
 then match the final replies, but also include nodes that die before they reply.
@@ -20,11 +19,8 @@ from typing import Any, TypeVar
 from flwr.app import Message
 from numpy.typing import NDArray
 
-from flwr_gossip.server_free.connectivity import outages
-from flwr_gossip.server_free.connectivity.quorum import PauseState
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.messages import RECORD, read
-from flwr_gossip.server_free.messages.reports import PauseReport, Report
+from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.messages.requests import WorkRequest
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.support.names import node_name
@@ -74,8 +70,8 @@ class Interims:
         self._newest = rounds.start - 1  # the latest round that any node has reported
         self._started_at = time.monotonic()
         self._progress_at = self._started_at
-        self._pauses: dict[int, PauseState] = {}
-        self._paused_at = math.inf  # start of the first pause since the latest round
+        self._silent: set[int] = set()  # nodes whose peers another one has not reached
+        self._failed: set[int] = set()
         # Node -> its latest round, for the nodes whose later rounds may still count.
         self._reached = dict.fromkeys(requests, self._last_ended)
         # The same for all nodes that report their rounds, even after their replies.
@@ -96,11 +92,6 @@ class Interims:
         """True once a node has reported a round."""
         return bool(self._replies)
 
-    @property
-    def pauses(self) -> Mapping[int, PauseState]:
-        """Node -> its pause, for the nodes that wait for their connections."""
-        return dict(self._pauses)
-
     def add(self, node: int, reply: Message) -> Report | None:
         """Validate and record an interim reply; return its report, unless it is ignored.
 
@@ -111,12 +102,6 @@ class Interims:
         self._seen_at[node] = time.monotonic()
         # The node stays distrusted if the validation below raises.
         self._distrusted.add(node)
-        self._end_pause(node)
-        record = reply.content.config_records.get(RECORD)
-        if record is not None and record.get("kind") == PauseReport.KIND:
-            self._add_pause(node, read(PauseReport, dict(record.items()), node_name(node)).pause)
-            self._distrusted.remove(node)
-            return None
         reported = self._read(node, reply)
         trained = records_by_round(reported, reply.content, evaluating=False)
         evaluated = records_by_round(reported, reply.content, evaluating=True)
@@ -131,15 +116,17 @@ class Interims:
         report = reported.report
         self._reached[node] = self._reported[node] = report.reached
         self._replies[node] = reply
+        self._silent |= self._requests.keys() & report.traffic.silent
         self._add_bytes(node, report)
         self._note_progress(report.reached)
         return report
 
     def add_reply(self, node: int, report: Report | None) -> None:
         """Record a node's final reply; ``report`` is None if the reply is an error."""
-        self._end_pause(node)
         rounds = []
-        if report:
+        if report is None:
+            self._failed.add(node)
+        else:
             evaluated_in = [round + 1 for round in report.evaluations.evaluated]
             rounds = [*report.rounds, *evaluated_in]
         # If the reply has further rounds, keep the node, so that they do not end without its
@@ -150,7 +137,12 @@ class Interims:
             self._note_progress(max(rounds))
 
     def take(self, last: int) -> EndedRounds | None:
-        """Return the rounds that have ended since the last call, but never round ``last``."""
+        """Return the rounds that have ended since the last call, but never round ``last``.
+
+        None ends while a node with a silent peer may still reply, since the order may be repeated.
+        """
+        if self._silent - self._failed:
+            return None
         first = self._last_ended + 1
         while (
             self.has_begun and self._last_ended + 1 < last and self._has_ended(self._last_ended + 1)
@@ -198,15 +190,12 @@ class Interims:
         """Return the time until which to wait for the ``silent`` nodes, on the monotonic clock.
 
         Each round may take ``timeout_s``. Without a lease, a node sends nothing until it has
-        trained all its rounds. A pause does not count, up to the time for which a client waits out
-        an outage.
+        trained all its rounds.
         """
         num_rounds = max(1, last - self._newest)
         if num_rounds > 1 and all(map(self._has_lease, silent)):
             num_rounds = 1
-        is_paused = not self._pauses.keys().isdisjoint(silent)
-        counted_from = self._paused_at + outages.OUTAGE_S if is_paused else self._progress_at
-        return counted_from + num_rounds * timeout_s
+        return self._progress_at + num_rounds * timeout_s
 
     def _add_bytes(self, node: int, report: Report) -> None:
         """Count the node's new bytes; quick rounds that it reports together get equal shares."""
@@ -216,20 +205,6 @@ class Interims:
         self._round_bytes.update(dict.fromkeys(turns, share))
         self._round_bytes[report.reached] += remainder
         self._bytes[node] = report.traffic.bytes_fetched
-
-    def _add_pause(self, node: int, pause: PauseState | None) -> None:
-        if pause is None:
-            return
-        named = pause.awaited | pause.heard | pause.down
-        is_known = all(0 <= n < self._plan.num_nodes for n in named)
-        if not (is_known and pause.awaited and node in pause.heard and pause.round >= 0):
-            raise PlanError(f"{node_name(node)} reports an impossible pause: {pause!r:.100}")
-        self._pauses[node] = pause
-        self._paused_at = min(self._paused_at, time.monotonic())
-
-    def _end_pause(self, node: int) -> None:
-        if self._pauses.pop(node, None):  # the round gets its whole time again
-            self._progress_at = min(time.monotonic(), self._paused_at + outages.OUTAGE_S)
 
     def _read(self, node: int, reply: Message) -> Reported:
         request, previous_round = self._requests[node], self._reached[node]
@@ -253,7 +228,6 @@ class Interims:
     def _note_progress(self, round: int) -> None:
         self._newest = max(self._newest, round)
         self._progress_at = time.monotonic()
-        self._paused_at = self._progress_at if self._pauses else math.inf
 
 
 def _pop_rounds(by_round: dict[int, dict[int, T]], rounds: range) -> dict[int, dict[int, T]]:

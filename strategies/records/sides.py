@@ -1,8 +1,7 @@
 """Detects a split brain: counts the rounds in which the nodes trained as separate sides.
 
-The count goes into the run's verdict. Normally a side without a majority pauses. But nodes do not
-pause without leases, or if a firewall refuses the connections: each side then considers the other
-side dead.
+The count goes into the run's verdict. It has only rounds that count: a deployment repeats the
+orders of a split network if it can, but absent nodes can also split a fixed graph.
 """
 
 from __future__ import annotations

@@ -93,6 +93,8 @@ class RunSpec:
     """The round after which this run has repeated an order, or 0; see :mod:`..loop.unreturned`."""
     kept_round: int = 0
     """The last round after ``resumed`` whose models the peers keep from the earlier run, or 0."""
+    dropped_order: int = 0
+    """The number of an order that is being repeated after a split network."""
     repeated_sums: RepeatedSums | None = None
     """Set if the run repeats masked sums that sites could read before its resume."""
     run_no: int = 0
@@ -213,6 +215,7 @@ class RunSpec:
             update_bits=update_bits,
             is_simulated=is_simulated,
             repeated=self.repeated_sums,
+            needs_all=bool(self.dropped_order),
         )
 
     def reshaped(self, reshaped: Reshaped) -> RunSpec:

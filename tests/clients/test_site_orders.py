@@ -22,7 +22,7 @@ from flwr_gossip.clients import (
 )
 from flwr_gossip.clients.exchange import ModelMetadata
 from flwr_gossip.clients.exchange.mean import MeanExchange
-from flwr_gossip.clients.lease import pauses, reporter, run_watch, serving
+from flwr_gossip.clients.lease import notices, reporter, run_watch, serving
 from flwr_gossip.clients.outcomes import Progress
 from flwr_gossip.clients.repetitions import repeatable, take_copy
 from flwr_gossip.clients.session import context_of
@@ -33,7 +33,6 @@ from flwr_gossip.server_free.arrays.models import (
     signature,
 )
 from flwr_gossip.server_free.connectivity.backoff import Backoff
-from flwr_gossip.server_free.connectivity.quorum import PauseState
 from flwr_gossip.server_free.errors import (
     MailboxFull,
     PeerError,
@@ -92,7 +91,7 @@ RUN = RunSetup(
     attempt=RunAttempt(key=bytes(32), discarded="earlier"),
     plan_content=PlanContent.of(gossip("complete", 3)),
     options=ExchangeOptions(),
-    nodes=RunNodes(addresses=("site:1",) * 3, voters=(0, 1, 2)),
+    nodes=RunNodes(addresses=("site:1",) * 3),
     local="",
     signature=SIGNATURE,
     arrays_key="arrays",
@@ -207,7 +206,7 @@ def test_an_order_that_may_be_repeated_keeps_the_models_before_it():
 def test_a_repeated_order_gets_the_earlier_state_but_not_the_earlier_privacy_count():
     state = RecordDict({"mine": ConfigRecord({"n": 0}), BUDGET_RECORD: ConfigRecord({"n": 0})})
     for attempt in range(2):
-        with repeatable(state, "a", take_copy(state)) as begin:
+        with repeatable(state, "a", attempt, take_copy(state)) as begin:
             begin()
             assert {key: one["n"] for key, one in state.items()} == {
                 "mine": 0,
@@ -483,9 +482,8 @@ def test_a_site_that_waits_for_other_shapes_saves_no_model_by_itself(site, inbox
     assert not serving._in_work[METADATA.message_id].if_silent
 
 
-# ----- pauses and leases
+# ----- notices and leases
 
-PAUSE = PauseState(round=1, awaited=frozenset({1}), heard=frozenset({0}))
 LEASE = LeaseRequest(
     invitation=b"",
     address="site:1",
@@ -500,49 +498,33 @@ LEASE = LeaseRequest(
 @pytest.fixture
 def clock(monkeypatch):
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
-    for module in (pauses, run_watch, serving):
-        monkeypatch.setattr(module, "time", clock)
+    monkeypatch.setattr(run_watch, "time", clock)
     return clock
 
 
-@pytest.fixture
-def look(inbox, clock):
-    """Return a function that tells of a pause at a time, as a fetch does."""
-    on_pause = pauses.pausing(RUN, METADATA).on_pause
-
-    def look(now, pause=PAUSE):
-        clock.now = now
-        return on_pause(pause)
-
-    return look
+def test_without_a_lease_a_site_gets_no_notices_and_sends_no_interims():
+    assert notices.notices_of(METADATA) is None
+    assert not serving.send_interim(METADATA, RecordDict())
 
 
-def test_without_a_lease_a_site_never_pauses():
-    assert pauses.pausing(RUN, METADATA) is None
-    assert not (serving.is_hung_up(METADATA) or serving.send_interim(METADATA, RecordDict()))
+def test_the_latest_notice_counts(inbox):
+    news = notices.notices_of(METADATA)
+    assert news.failed() == news.unheard() == set()
+    inbox.notices.return_value = [b'{"failed": [2]}', b'{"failed": [1], "unheard": [2]}']
+    assert (news.failed(), news.unheard()) == ({1}, {2})
 
 
-def test_a_pause_is_reported_until_that_succeeds_and_gets_the_latest_decision(inbox, look):
-    inbox.report.side_effect = [PeerError("too much is waiting"), None, None]
-    inbox.notices.return_value = [b'{"given_up": [2]}', b'{"given_up": [1]}']
-    assert [look(now) for now in range(3)] == [{1}] * 3
-    assert inbox.report.call_count == 2
+def test_an_interim_that_the_peer_refuses_may_be_sent_again(inbox):
+    inbox.report.side_effect = [PeerError("too much is waiting"), None]
+    assert [serving.send_interim(METADATA, RecordDict()) for _ in range(2)] == [False, True]
 
 
-def test_a_long_pause_is_logged_again(look, monkeypatch):
-    monkeypatch.setattr(pauses, "log", log := Mock())
-    for now in (0, 299, 300):
-        look(now)
-    assert log.call_count == 2
-
-
-@pytest.mark.parametrize(("now", "pause"), [(121, PAUSE), (120, None)])
-def test_a_site_that_was_left_behind_pauses_for_two_more_minutes_at_most(inbox, look, now, pause):
+def test_a_site_that_was_left_behind_stops_waiting(inbox):
+    poll = notices.notices_of(METADATA).failed
+    poll()
     inbox.is_dismissed.return_value = True
-    look(0)
-    look(119)
     with pytest.raises(LeftBehind):
-        look(now, pause)
+        poll()
 
 
 def serve(app, inbox, clock):
@@ -569,31 +551,15 @@ def test_a_silent_lease_ends_with_the_reply_that_was_not_delivered(
     assert "no data" in unpack(ending.reply).error.reason
 
 
-def test_after_a_long_pause_the_server_has_time_to_call_again(inbox, clock, look):
-    def app(message, context):
-        inbox.silent_s = 500
-        look(500, None)
-        return message
-
-    serve(app, inbox, clock)
-    assert clock.now == 500 + LEASE.hung_up_s
-
-
-@pytest.mark.parametrize("is_paused", [False, True])
 @pytest.mark.parametrize(("is_told", "seconds"), [(True, 2), (False, 10)])
-def test_a_wait_in_a_run_that_is_gone_ends_with_its_lease(
-    inbox, clock, is_paused, is_told, seconds
-):
+def test_a_wait_in_a_run_that_is_gone_ends_with_its_lease(inbox, clock, is_told, seconds):
     def app(message, context):
-        callbacks = pauses.pausing(RUN, METADATA)
+        callbacks = notices.notices_of(METADATA)
         inbox.is_hung_up, inbox.ended_at = not is_told, clock.now if is_told else math.inf
-        assert callbacks.is_hung_up()
         for _ in range(100):  # as a fetch polls them
             clock.now += 1
             inbox.silent_s = inbox.deserted_s = inbox.deserted_s + 1
             callbacks.failed()
-            if is_paused:
-                callbacks.on_pause(PAUSE)
 
     ending = serve(app, inbox, clock)
     assert "its ServerApp" in unpack(ending.reply).error.reason

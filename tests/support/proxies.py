@@ -89,6 +89,7 @@ class Nat:
         self.rate = math.inf
         self.forget_after = math.inf
         self.is_down = False
+        self.rejects = False  # while it is down, it closes new connections at once
         self.connections = 0
         self.forwarded = 0  # bytes, in both directions
         self._known: set[socket.socket] = set()
@@ -124,6 +125,8 @@ class Nat:
                 self.connections += 1
                 self._sockets.append(client)
                 if self.is_down:
+                    if self.rejects:
+                        client.close()
                     continue
                 host, port = self.target.rsplit(":", 1)
                 try:

@@ -15,7 +15,7 @@ import pytest
 
 _START = 1024.0
 _MOST_STEPS = 50_000
-_PEERS = tuple(f"flwr_gossip.server_free.peers.{one}." for one in ("client", "orders", "pauses"))
+_PEERS = tuple(f"flwr_gossip.server_free.peers.{one}." for one in ("client", "orders"))
 
 
 class _Clock(selectors.SelectSelector):

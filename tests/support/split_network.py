@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
+from typing import Any
 from unittest.mock import patch
 
-from flwr_gossip.server_free.connectivity.quorum import Headcount
 from flwr_gossip.server_free.messages import JoinReply
 from flwr_gossip.server_free.peers.client.fetch import Fetch
+from flwr_gossip.server_free.peers.client.node_peers import NodePeers
 from flwr_gossip.server_free.peers.orders.channel_factory import PeerAddress
-from flwr_gossip.server_free.peers.pauses.headcount import HeadCounter
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import RunContext
-from support.patience import PATIENCE_S, patient_with
+from flwr_gossip.server_free.reachability import Unreachable
+from support.patience import patient_with
 from support.proxies import Nat
 
 SERVER = -1
@@ -36,12 +37,14 @@ class SplitNetwork:
             return True
         return not way.is_down and self._healed_at.get((caller, node), -math.inf) < since
 
-    def split(self, *sides: Collection[int]) -> None:
-        """Drop all packets between nodes that share no side."""
+    def split(self, *sides: Collection[int], rejects: bool = False) -> None:
+        """Drop all packets between nodes that share no side, or reject their connections."""
         for pair, way in self.ways.items():
             if not any(set(pair) <= set(side) for side in sides):
-                way.is_down = True
+                way.is_down, way.rejects = True, rejects
                 way.forget()
+                if rejects:
+                    way.reset()
 
     def heal(self, only: Collection[int] | None = None) -> None:
         """Let all packets through again, or ``only`` those between some nodes."""
@@ -59,10 +62,12 @@ def split_network(hosts: Sequence[PeerHost]) -> Iterator[SplitNetwork]:
     address_of, peer_of = RunContext.address_of, PeerAddress.of
 
     def for_client(context: RunContext, node: int) -> str:
-        way = ways.get((context.node, node))
-        return way.address if way else address_of(context, node)
+        way, address = ways.get((context.node, node)), address_of(context, node)
+        return way.address if way and address in nodes else address
 
     def for_server(reply: JoinReply) -> PeerAddress:
+        if reply.peer not in nodes:
+            return peer_of(reply)
         return replace(peer_of(reply), address=ways[SERVER, nodes[reply.peer]].address)
 
     with ExitStack() as stack:
@@ -81,29 +86,18 @@ def split_network(hosts: Sequence[PeerHost]) -> Iterator[SplitNetwork]:
 
 @contextmanager
 def _patient_on_working_ways(network: SplitNetwork) -> Iterator[None]:
-    """Let the short limits of fetches and headcounts apply only to the ways that were cut."""
-    count = HeadCounter.count
+    """Let the short limits of fetches and probes apply only to the ways that were cut."""
+    probe_peer = NodePeers._probe_peer
 
     def is_healthy(fetch: Fetch) -> bool:
         deadline = fetch.deadline
         return network.has_worked(fetch.shared.context.node, deadline.id.node, deadline.started_at)
 
-    async def count_again(
-        counter: HeadCounter,
-        nodes: Collection[int],
-        limit_s: float,
-        is_enough: Callable[[Headcount], bool],
-        **options: bool,
-    ) -> Headcount:
-        began = time.monotonic()
-        while True:
-            found = await count(counter, nodes, limit_s, is_enough, **options)
-            unheard = set(nodes) - found.reachable - found.down
-            slow = [
-                node for node in unheard if network.has_worked(counter.context.node, node, began)
-            ]
-            if not slow or is_enough(found) or time.monotonic() > began + PATIENCE_S:
-                return found
+    async def probe(peers: NodePeers, target: Any, node: int) -> Unreachable | None:
+        reader = peers._context.node
+        if network.has_worked(reader, node, time.monotonic()) or network.ways[reader, node].rejects:
+            return await probe_peer(peers, target, node)
+        return Unreachable(reader, node, target.address, "timed-out", "dropped")
 
-    with patient_with(is_healthy), patch.object(HeadCounter, "count", count_again):
+    with patient_with(is_healthy), patch.object(NodePeers, "_probe_peer", probe):
         yield

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection
 from flwr_gossip.server_free.peers.types import PeerInfo, RunContext
 from flwr_gossip.server_free.support.platforms import check_peers_can_run
 
-from .interface import Pausing as Pausing
+from .interface import Notices as Notices
 from .interface import PeerClient as PeerClient
 from .resource_cache import current_resource_cache
 
@@ -25,7 +25,7 @@ def connect(
     timeout_s: float = 10.0,
     return_s: float = 10.0,
     overlaps: bool = False,
-    pausing: Pausing | None = None,
+    notices: Notices | None = None,
 ) -> PeerClient:
     """Connect to the local peer at the address ``local`` and return the client.
 
@@ -46,9 +46,8 @@ def connect(
     overlaps : bool (default: False)
         Whether transfers overlap with training. Training may fork, so gRPC then runs in a child
         process (:mod:`.subprocess`).
-    pausing : Pausing, optional
-        Lets the client pause during a network partition. Without it, a silent holder's model always
-        counts as missing.
+    notices : Notices, optional
+        Brings the news of which nodes need not be waited for.
 
     Raises
     ------
@@ -68,7 +67,7 @@ def connect(
 
     def make(client_class: Callable[..., PeerClient]) -> PeerClient:
         return client_class(
-            local, context, timeout_s=timeout_s, return_s=return_s, spares=spares, pausing=pausing
+            local, context, timeout_s=timeout_s, return_s=return_s, spares=spares, notices=notices
         )
 
     if overlaps:

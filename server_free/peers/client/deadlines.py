@@ -107,7 +107,6 @@ class FetchDeadline:
     _is_away: bool = False
     _waited_s: float = 0.0  # how long the holder has waited for others, up to the last heartbeat
     _waiting_since: float | None = None
-    _paused_since: float = math.inf
 
     def __post_init__(self) -> None:
         self.last_seen_at = self.started_at
@@ -126,8 +125,7 @@ class FetchDeadline:
         """Record a heartbeat, which says what the holder's client is doing.
 
         ``started`` means attached to a segment, as opposed to *away*. The client may be ``waiting``
-        for other nodes, or ``paused`` by lost connections. ``busy`` means that its SuperNode works
-        for another run.
+        for other nodes. ``busy`` means that its SuperNode works for another run.
         """
         self.last_seen_at = now
         # The first heartbeat that says "away" still counts as work. The client may have left just
@@ -140,7 +138,6 @@ class FetchDeadline:
         if self._waiting_since is not None:
             self._waited_s += now - self._waiting_since
         self._waiting_since = now if answer.waiting else None
-        self._paused_since = min(self._paused_since, now) if answer.paused else math.inf
 
     def give_up_at(self, answer: NotReady) -> float:
         """Return the time at which the fetch ends if the peer keeps sending this answer."""
@@ -174,10 +171,6 @@ class FetchDeadline:
 
     def overdue(self, answer: NotReady, now: float) -> Missing | None:
         """Return why the fetch gives up on a live peer, or None to go on waiting."""
-        # Report a paused holder as silent, so that the reader checks whether it must pause too. The
-        # delay gives the holder time to notice that its connections are back.
-        if now >= self._paused_since + 2 * self.timeouts.silence_s:
-            return self.missing("silent", "has paused, since it reaches too few other nodes")
         if now < self.give_up_at(answer):
             return None
         if answer.started or answer.busy or now < self._last_at_work + self._away_s:

@@ -84,7 +84,6 @@ class MissingNodes:
         # Node -> the timers of the fetches of its models, which are shortened when it goes missing.
         self.waiting: defaultdict[int, set[asyncio.Timeout]] = defaultdict(set)
         self._wasted_s: dict[int, float] = {}  # node -> seconds of waiting that brought no model
-        self._excused_until = 0.0
         self._failed: Set[int] = frozenset()
 
     def note_failed(self, nodes: Set[int]) -> None:
@@ -187,17 +186,6 @@ class MissingNodes:
     def waited_in_vain(self, id: ModelId, seconds: float) -> None:
         """Charge the holder of ``id`` for a wait of ``seconds`` that brought no model."""
         self._wasted_s[id.node] = self._wasted_s.get(id.node, 0.0) + seconds
-
-    def excuse(self, node: int, since: float) -> None:
-        """Exempt the time from ``since`` from all limits: the network was down, not ``node``."""
-        now = time.monotonic()
-        round, round_start = self._round
-        seconds = now - max(since, round_start, self._excused_until)
-        self._excused_until = now
-        self._wasted_s.pop(node, None)
-        self._started_at += seconds
-        self._counted_from += seconds
-        self._round = (round, round_start + seconds)
 
     def skip(self, node: int, seconds: float) -> None:
         """Stop requesting models from ``node`` for ``seconds``, since its peer did not even answer.

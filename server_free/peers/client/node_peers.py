@@ -16,7 +16,7 @@ from functools import partial
 
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.errors import PeerError, one_line
-from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, RunContext
+from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, Missing, RunContext
 from flwr_gossip.server_free.reachability import Unreachable
 
 from .channels import Target, open_node_channel, target_of
@@ -25,6 +25,8 @@ from .own_peer import LocalPeer
 from .probe import PROBE_S, Prober, with_proxy_note
 from .redial import PeerChannel, RedialingChannel
 from .routes import DIAGNOSE_S, DIRECT_S, RECONNECT_S, Routes
+
+_TRAINED = (Kind.HALF_STEP, Kind.PART)
 
 RELAYED_S = 120.0
 """With ``--direct``, a relayed connection of this age is not reused for the next order.
@@ -69,7 +71,9 @@ class NodePeers:
 
     async def fetch(self, requested: RequestedModel, timeouts: FetchTimeouts) -> Model | Missing:
         """Fetch a model from its holder's peer; after a failure, retry if the route has changed."""
-        node = requested.id.node
+        id, node = requested.id, requested.id.node
+        if id.kind in _TRAINED and 0 < id.round <= self._context.void.get(node, 0):
+            return Missing(id, "known", f"node {node} was cut off when it trained this model")
         if self._context.is_own(requested.id):
             return await self._fetch_from(None, requested, timeouts)
         # One of the two nodes is known not to reach the other.
@@ -168,11 +172,6 @@ class NodePeers:
             dial = partial(open_node_channel, target, self._local_peer.registration.info.tls_files)
             self._channels[target] = RedialingChannel(dial, is_direct=not target.gateway)
         return self._channels[target]
-
-    def needs_new_tunnel(self, node: int) -> bool:
-        """Return whether ``node`` has no public port, and this client has no channel to it yet."""
-        is_closed = self._context.relays is not None and node in self._context.relays.closed
-        return is_closed and all(target.node != node for target in self._channels)
 
     async def adopt(self, previous: NodeConnections) -> None:
         """Reuse the previous client's connections that are still valid, and close the others."""

@@ -99,11 +99,6 @@ class Routes:
         self._is_direct[node] = False
         return True
 
-    def test_again(self, node: int) -> None:
-        """Forget that the direct route to ``node`` has failed, perhaps only during an outage."""
-        if self._is_direct.get(node) is False:
-            del self._is_direct[node]
-
     def has_changed(self, target: Target, node: int) -> bool:
         """Return whether there is a newer route to ``node`` than the tunnel ``target``."""
         return (

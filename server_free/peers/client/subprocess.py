@@ -32,7 +32,6 @@ from flwr_gossip.server_free.arrays.models import (
     signature,
 )
 from flwr_gossip.server_free.arrays.serialization import DTYPES
-from flwr_gossip.server_free.connectivity.quorum import PauseState
 from flwr_gossip.server_free.errors import (
     MailboxFull,
     ModelError,
@@ -53,14 +52,14 @@ from flwr_gossip.server_free.reachability import Unreachable
 from flwr_gossip.server_free.support.child_imports import main_command
 
 from .grpc_client import GrpcPeerClient
-from .interface import NO_DESTINATIONS, Destinations, Pausing, PeerClient
+from .interface import NO_DESTINATIONS, Destinations, Notices, PeerClient
 from .resource_cache import ResourceCache
 
 POLL_S = 0.2
 _GIVE_UP_S = 5.0
 
 _ARGUMENTS: Mapping[str, Any] = {
-    "connect": tuple[str, RunContext, float, float, frozenset[int] | None],
+    "connect": tuple[str, RunContext, float, float, bool],
     "publish": tuple[ModelId, list[int], list[ModelId], bool],
     "fetch_each": tuple[list[ModelId], FetchTimeouts, int],
     "begin_training": tuple[()],
@@ -78,18 +77,15 @@ class _Reply(msgspec.Struct):
     state: tuple[PeerInfo, Traffic, dict[int, str]] | None = None
     result: Missing | list[Unreachable] | None = None
     error: tuple[int, str] | None = None
-    pause: tuple[PauseState | None] | None = None
-    """If set, this is not a result, but a call of ``on_pause`` that the parent must answer."""
     asks_news: bool = False
     """If set, this is not a result, but a request that the parent answers with :class:`_News`."""
 
 
 class _News(msgspec.Struct):
-    """The latest results of the callbacks in :class:`.Pausing`, which only the parent can call."""
+    """The latest results of the callbacks in :class:`.Notices`, which only the parent can call."""
 
     failed: frozenset[int] = frozenset()
     unheard: frozenset[int] = frozenset()
-    is_hung_up: bool = False
 
 
 class _ChildProcess:
@@ -138,18 +134,17 @@ class PeerClientProcess(PeerClient):
         timeout_s: float,
         return_s: float,
         spares: ResourceCache | None = None,
-        pausing: Pausing | None = None,
+        notices: Notices | None = None,
     ) -> None:
         self.context = context
         self._cache = spares
-        self._pausing = pausing
+        self._notices = notices
         self._lock = threading.Lock()  # guards the next two
         self._num_unanswered = 0  # includes abandoned calls, on which the child may still work
         self._is_closed = False
         self._child = _spare_child(spares) or _ChildProcess()
         try:
-            voters = pausing.voters if pausing else None
-            self._call("connect", local, context, timeout_s, return_s, voters)
+            self._call("connect", local, context, timeout_s, return_s, notices is not None)
         except BaseException:
             self._child.close()
             raise
@@ -261,12 +256,8 @@ class PeerClientProcess(PeerClient):
 
     def _next_reply(self, sock: socket.socket) -> tuple[_Reply, Model | None]:
         reply, model = _receive(sock, _Reply)
-        while (reply.pause or reply.asks_news) and (pausing := self._pausing):
-            if reply.pause:
-                _send(sock, sorted(pausing.on_pause(*reply.pause)))
-            else:
-                failed, unheard = frozenset(pausing.failed()), frozenset(pausing.unheard())
-                _send(sock, _News(failed, unheard, pausing.is_hung_up()))
+        while reply.asks_news and (notices := self._notices):
+            _send(sock, _News(frozenset(notices.failed()), frozenset(notices.unheard())))
             reply, model = _receive(sock, _Reply)
         return reply, model
 
@@ -338,7 +329,7 @@ class _Child:
     def __init__(self) -> None:
         self._cache = ResourceCache()
         self._news = _News()
-        self._may_pause = False
+        self._has_news = False
         self._socket: ContextVar[socket.socket] = ContextVar("line")  # of each thread's call
 
     def answer(self, sock: socket.socket) -> None:
@@ -357,33 +348,17 @@ class _Child:
                 kind = next((i for i, cls in enumerate(_ERRORS) if isinstance(error, cls)), -1)
                 _send(sock, _Reply(error=(kind, one_line(error) if kind < 0 else str(error))))
 
-    def _on_pause(self, pause: PauseState | None) -> frozenset[int]:
-        return frozenset(self._ask_parent(_Reply(pause=(pause,)), list[int]))
-
     def _renew_news(self) -> _News:
         """Query the parent, before each fetch and once a second while a fetch waits."""
-        news: _News = self._ask_parent(_Reply(asks_news=True), _News)
-        self._news = news
-        return news
-
-    def _ask_parent(self, question: _Reply, answer_type: Any) -> Any:
-        _send(self._socket.get(), question)
-        return _receive(self._socket.get(), answer_type)[0]
-
-    def _pausing(self, voters: frozenset[int]) -> Pausing:
-        return Pausing(
-            voters,
-            self._on_pause,
-            unheard=lambda: self._news.unheard,
-            failed=lambda: self._renew_news().failed,
-            is_hung_up=lambda: self._news.is_hung_up,
-        )
+        _send(self._socket.get(), _Reply(asks_news=True))
+        self._news = _receive(self._socket.get(), _News)[0]
+        return self._news
 
     def _fetch_each(
         self, sock: socket.socket, wants: list[ModelId], timeouts: FetchTimeouts, oldest: int
     ) -> Iterator[Model | Missing]:
         """Yield each further answer only if the parent asks for it."""
-        if self._may_pause:
+        if self._has_news:
             self._renew_news()
         with closing(self.client.fetch_each(wants, timeouts, oldest)) as answers:
             for remaining in reversed(range(len(wants))):
@@ -406,15 +381,16 @@ class _Child:
         if name == "fetch_each":
             yield from self._fetch_each(sock, *arguments)
         elif name == "connect":
-            local, context, timeout_s, return_s, voters = arguments
-            self._news, self._may_pause = _News(), voters is not None
+            local, context, timeout_s, return_s, self._has_news = arguments
+            self._news = _News()
+            notices = Notices(lambda: self._news.unheard, lambda: self._renew_news().failed)
             self.client = GrpcPeerClient(
                 local,
                 context,
                 timeout_s=timeout_s,
                 return_s=return_s,
                 spares=self._cache,
-                pausing=None if voters is None else self._pausing(voters),
+                notices=notices if self._has_news else None,
             )
             self.is_closed = False
             yield None

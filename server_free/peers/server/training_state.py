@@ -16,7 +16,6 @@ as the initial and ``FINAL`` models.
 
 from __future__ import annotations
 
-import math
 import sys
 import time
 from collections import defaultdict
@@ -58,10 +57,10 @@ RETRY_ROUNDS = 64
 RETRY_BYTES = 64 << 20
 """Limits for delivered models that are kept only because a reader may ask for them again.
 In a directed graph, a holder gets many rounds ahead of a reader that has to redial."""
-AFTER_PAUSE_S = 120.0
-"""How long these models stay after a local client's pause, since connections return gradually."""
 
 _DROPPED_ON_RESUME = (Kind.FINAL, Kind.MASKED)
+
+_AVERAGES = (Kind.AVERAGE, Kind.MIXED, Kind.MEAN, Kind.ORDERED, Kind.BESIDE, Kind.NEXT_STEP)
 
 _DIRECTED = (Kind.ORDERED, Kind.BESIDE, Kind.SEALED, Kind.TRAINED, Kind.START)
 """These expire after two newer models of orders: a node that only evaluates begins no segment."""
@@ -78,6 +77,7 @@ class _Entry:
     readers: set[int]  # the readers that have not fetched it yet
     segment_no: int
     keep: bool
+    order_no: int  # the version of the member list when it was published
     of_this_run: bool = True  # a model of an earlier run may be replaced
     retry_until: dict[int, float] = field(default_factory=dict)  # reader -> monotonic time
     was_read: bool = False
@@ -109,7 +109,6 @@ class _Node:
     gone: FailedClient | None = None
     failed_reader: FailedClient | None = None  # if its latest client only read, and failed
     waiting: set[int] = field(default_factory=set)  # attachments whose clients wait for models
-    paused: set[int] = field(default_factory=set)  # attachments whose clients have lost connections
     last_seen_at: float = 0.0  # monotonic time of the last call by one of its clients
 
     def state(self, known_missing: Mapping[int, str]) -> NotReady:
@@ -117,8 +116,7 @@ class _Node:
         started = bool(self.attachments)
         waiting = started and self.waiting >= self.attachments.keys()
         working_s = time.monotonic() - self.last_seen_at if started and not waiting else 0.0
-        paused = bool(self.paused)
-        return NotReady(started, self.newest, known_missing, waiting, working_s, paused=paused)
+        return NotReady(started, self.newest, known_missing, waiting, working_s)
 
 
 class MissingReports:
@@ -193,8 +191,6 @@ class TrainingState:
     recent: list[str] = field(default_factory=list)
     used_at: float = field(default_factory=time.monotonic)  # when something last changed
     missing: MissingReports = field(default_factory=MissingReports)
-    passed_over: dict[int, int] = field(default_factory=dict)
-    """Node -> the version of the member list under which it last counted as missing."""
     _rounds: dict[int, dict[ModelId, _Entry]] = field(default_factory=dict)
     _pinned: dict[ModelId, _Entry] = field(default_factory=dict)
     _nodes: defaultdict[int, _Node] = field(default_factory=lambda: defaultdict(_Node))
@@ -202,8 +198,8 @@ class TrainingState:
     # Node -> the round of the all-reduce part that it last published or requested here.
     _part_rounds: dict[int, int] = field(default_factory=dict)
     _trained_round: int = 0  # the newest round in which a node has kept a model for a masked sum
+    _unsealed: ModelId | None = None  # the mean that has last replaced its sealed sum
     _only_reading: dict[int, int] = field(default_factory=dict)  # attachment -> node, no segment
-    _retries_until: float = 0.0  # monotonic time before which no retry window closes
 
     def rekey(self, key: bytes, resumed: int, run_no: int, kept_round: int = 0) -> list[ModelId]:
         """Continue as run ``run_no`` after round ``resumed``; return the ids of the dropped models.
@@ -230,7 +226,7 @@ class TrainingState:
             for entry in entries.values() if round > resumed else ():
                 entry.keep = True  # any reader may have died before it was done with the model
         for entry in self._all_entries():
-            entry.of_this_run = False
+            entry.of_this_run, entry.order_no = False, 0
             entry.readers.clear()
             entry.retry_until.clear()
             entry.segment_no = self.segment_no
@@ -239,15 +235,20 @@ class TrainingState:
             node.failed_reader = None
             node.attachments.clear()
             node.waiting.clear()
-            node.paused.clear()
         self._requested.clear()
         self._part_rounds.clear()
         self._trained_round = 0
         self._only_reading.clear()
         self.missing = MissingReports()
-        self.passed_over.clear()
-        self._retries_until = 0.0
         return dropped
+
+    def drop_averages(self, order_no: int) -> list[ModelId]:
+        """Drop the averages of a repeated order, which may lack models; return their ids."""
+
+        def is_of_order(id: ModelId) -> bool:
+            return 0 < order_no <= self._rounds[id.round][id].order_no and id != self._unsealed
+
+        return self.drop(lambda id: id.kind in _AVERAGES and is_of_order(id))
 
     @property
     def checkpointed(self) -> bool:
@@ -305,28 +306,16 @@ class TrainingState:
             state.failed_reader = FailedClient(state.newest, failure)
         last = state.attachments.pop(attachment, None)
         state.waiting.discard(attachment)
-        self.wait(node, attachment, False, for_network=True)
         if last is not None and failure is not None and not state.attachments:
             state.gone = FailedClient(last or sys.maxsize, failure)  # last is 0 outside a segment
 
-    def wait(self, node: int, attachment: int, waiting: bool, for_network: bool = False) -> None:
-        """Record that a client waits for other nodes' models, or has stopped waiting.
-
-        A wait ``for_network`` is a pause after lost connections. Delivered models are kept during a
-        pause, since they may not have arrived and their readers will retry.
-        """
+    def wait(self, node: int, attachment: int, waiting: bool) -> None:
+        """Record that a client waits for other nodes' models, or has stopped waiting."""
         state = self._nodes[node]
-        if not for_network:
-            state.last_seen_at = time.monotonic()
-            state.waiting.discard(attachment)
-            if waiting and attachment in state.attachments:
-                state.waiting.add(attachment)
-        elif waiting:
-            state.paused.add(attachment)
-            self._retries_until = math.inf
-        elif attachment in state.paused:
-            state.paused.remove(attachment)
-            self._retries_until = time.monotonic() + AFTER_PAUSE_S
+        state.last_seen_at = time.monotonic()
+        state.waiting.discard(attachment)
+        if waiting and attachment in state.attachments:
+            state.waiting.add(attachment)
 
     # ----- the models
 
@@ -366,11 +355,14 @@ class TrainingState:
         if not self.is_new(id, model):
             return
         self.nbytes += model.nbytes - self.size(id)
+        order_no = self.members.version if segment_no is None else 0  # the store does not have it
         segment_no = self.segment_no if segment_no is None else segment_no
         # Do not track a kept model's readers: it stays as long as they would be waited for, and a
         # dense graph has n^2 of them.
         pending_readers = set(() if keep else readers)
-        self._rounds.setdefault(id.round, {})[id] = _Entry(model, pending_readers, segment_no, keep)
+        self._rounds.setdefault(id.round, {})[id] = _Entry(
+            model, pending_readers, segment_no, keep, order_no
+        )
         node = self._nodes[id.node]
         node.newest, node.last_seen_at = max(node.newest, id.round), time.monotonic()
         self.missing.mark_reachable([id.node])
@@ -488,6 +480,7 @@ class TrainingState:
         for id in ids:
             entry = self._rounds.get(id.round, {}).get(id)
             if entry is not None and id.kind == Kind.SEALED:
+                self._unsealed = new
                 self._discard(id)
                 dropped.append(id)
             if entry is None or id.kind not in (Kind.PART, Kind.AVERAGE, Kind.MASKED):
@@ -553,7 +546,7 @@ class TrainingState:
         oldest = max(self._rounds, default=0) - RETRY_ROUNDS
         budget, now, dropped = 0 if low_memory else RETRY_BYTES, time.monotonic(), []
         # With a checkpoint, a reader may die and need the model again much later.
-        extends_retries = self.checkpointed or now < self._retries_until
+        extends_retries = self.checkpointed
         start_round = self._round_of_sealed_start()
         ordered = [t for t, ids in self._rounds.items() if any(i.kind == Kind.ORDERED for i in ids)]
         # Newest first: they are the likeliest to be asked for.

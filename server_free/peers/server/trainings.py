@@ -86,12 +86,6 @@ class Trainings:
             state = self.states.get(training)
             return NO_MEMBERS if state is None else state.members
 
-    def passed_over(self, training: str, node: int) -> int | None:
-        """Return the version of the member list under which ``node`` last counted as missing."""
-        with self.lock:
-            state = self.states.get(training)
-            return None if state is None else state.passed_over.get(node)
-
     def certificates(self) -> set[str]:
         """Return the self-made certificates of the members of all trainings."""
         with self.lock:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict, deque
-from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import count
 from logging import DEBUG, INFO, WARNING
 from random import Random
@@ -26,7 +26,7 @@ from flwr_gossip.server_free.arrays.speeds import SLOW_BYTES_PER_S
 from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.server_free.flower_internals.error_replies import crashed
 from flwr_gossip.server_free.messages import MAX_COUNT, MAX_TEXT
-from flwr_gossip.server_free.messages.leases import LeaseReply
+from flwr_gossip.server_free.messages.leases import Absences, LeaseReply
 from flwr_gossip.server_free.peers.orders.events import Connected, Event, Gone, Unanswered
 from flwr_gossip.server_free.support.causes import without_details
 from flwr_gossip.server_free.support.logs import format_list, sanitize
@@ -45,8 +45,8 @@ from .actions import (
     Log,
     PackedMessage,
     Send,
+    Tell,
 )
-from .arbiter import Arbiter, OrderState, Ruling
 from .failure_detector import FailureDetector, HealthCheck
 from .gate import Gate, GateStep
 from .lease import AHEAD_S, Calls, Lease, Phase
@@ -70,9 +70,8 @@ _EXPIRED = "Error: Message Unavailable - The message has expired before its repl
 
 _UNCALLED = (
     "The ServerApp cannot call the peer of {name}: {why}. Flower's messages carry its tasks "
-    "instead, which takes several seconds for each. Meanwhile the sites cannot pause in an outage, "
-    "and may train apart. Check that peer's --advertise. Let the ServerApp's machine reach that "
-    "port, or start 'flwr-gossip relay' and give the strategy "
+    "instead, which takes several seconds for each. Check that peer's --advertise. Let the "
+    "ServerApp's machine reach that port, or start 'flwr-gossip relay' and give the strategy "
     'relay="HOST:PORT".'
 )
 
@@ -126,7 +125,6 @@ class Control:
         self._num_rounds = 0  # the rounds begun under the current leases
         self._open: dict[str, float] = {}  # unanswered message's id -> expiry time
         self._for_flower: list[PackedMessage] = []
-        self._arbiters: defaultdict[Hashable, Arbiter] = defaultdict(Arbiter)
 
     def set_time(self, now: float) -> None:
         """Begin a step. The time is in seconds, and never goes back."""
@@ -238,17 +236,9 @@ class Control:
         for message_id in message_ids:
             self._open.pop(message_id, None)
 
-    def arbitrate(self, key: Hashable, order: OrderState) -> Ruling:
-        """Decide which side of a network partition continues the order identified by ``key``."""
-        ruling = self._arbiters[key].poll(self.now, order, self.detector)
-        for node, reason in ruling.dismissed.items():
-            self.detector.dismiss(order.node_ids[node], reason)
-        self._actions += ruling.actions
-        return ruling
-
-    def end_order(self, key: Hashable) -> None:
-        """Forget the pauses in an order."""
-        self._arbiters.pop(key, None)
+    def tell(self, node_ids: Iterable[int], notice: Absences) -> None:
+        """Send a notice about the message that each of these nodes works on."""
+        self._actions += [Tell(node_id, notice) for node_id in node_ids]
 
     def replace_unheard(self, restarted: set[int]) -> None:
         """Stop waiting for the unresponsive nodes among ``restarted``, which have new ids."""

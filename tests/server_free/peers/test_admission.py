@@ -226,10 +226,6 @@ async def test_a_probe_tells_what_a_fetch_would_meet(peer):
     assert (await probe(token=b"")).kind == (await probe(holder=-1)).kind == "token"
     assert (await probe(b"c")).kind == "certificate"
     assert (await probe(b"c", members_version=2)).kind == ""
-    assert (await probe(members_version=0)).has_gone_on
-    assert not (await probe(members_version=1)).has_gone_on
-    peer.mailbox.report_missing("t", "s", {1: "silent"})
-    assert (await probe(members_version=1)).has_gone_on
     peer.tls = WITH_CA
     assert (await probe(training="other", address="no address")).kind == "certificate"
     peer.mailbox.open("t", KEY, ADDRESSES[:1], members=MEMBERS)

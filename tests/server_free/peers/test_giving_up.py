@@ -1,4 +1,4 @@
-"""When a client gives up on a model, asks again or pauses, with scripted peers."""
+"""When a client gives up on a model or asks again, with scripted peers."""
 
 from __future__ import annotations
 
@@ -14,23 +14,18 @@ from unittest.mock import MagicMock, Mock
 import grpc
 import pytest
 
-from flwr_gossip.server_free.connectivity import outages
 from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.auth import NONCE_BYTES
 from flwr_gossip.server_free.peers.client import node_peers, probe, receive
 from flwr_gossip.server_free.peers.client.channels import Target
 from flwr_gossip.server_free.peers.client.fetch import Fetch, FetchState, RequestedModel
-from flwr_gossip.server_free.peers.client.interface import Pausing
 from flwr_gossip.server_free.peers.client.missing import MissingNodes
 from flwr_gossip.server_free.peers.client.redial import RedialingChannel
-from flwr_gossip.server_free.peers.pauses import headcount
-from flwr_gossip.server_free.peers.pauses.fetches import PausingFetches
 from flwr_gossip.server_free.peers.types import (
     WIRE_VERSION,
     FetchTimeouts,
     Kind,
-    LeftBehind,
     Missing,
     ModelId,
     RunContext,
@@ -52,8 +47,7 @@ STALLED = [HEADER, CHUNK]
 TRICKLE = [HEADER, *[6, CHUNK] * 4, EOF]
 CHALLENGE = [pb.FetchFrame(challenge=bytes(NONCE_BYTES))]
 DOWN = [status("UNAVAILABLE")]
-HERE = [pb.ProbeReply(protocol=WIRE_VERSION, has_same_order=True)]
-GONE_ON = [pb.ProbeReply(protocol=WIRE_VERSION, has_gone_on=True)]
+HERE = [pb.ProbeReply(protocol=WIRE_VERSION)]
 
 
 def heartbeats(count: int = 100, missing: Any = None, **state: Any) -> list[Any]:
@@ -77,47 +71,34 @@ class Site:
         self.diagnosis = "timed-out"
         self.relay_problem = ""
         self.unheard: set[int] = set()
-        self.given_up: set[int] = set()
-        self.is_hung_up = False
-        self.is_paused = False
-        self.pauses: list[Any] = []
         self.told: list[Any] = []
         self.window = receive.ReceiveWindow()
         info = SimpleNamespace(tls_files=None)
         self.registration = SimpleNamespace(info=info, max_bytes=4096, gateway="gateway")
         patch.setattr(node_peers, "open_node_channel", self._dial)
-        for module in (probe, headcount):
-            patch.setattr(module, "diagnose", lambda *_: (self.diagnosis, "as scripted"))
+        patch.setattr(probe, "diagnose", lambda *_: (self.diagnosis, "as scripted"))
 
-    def start(self, *scripts: Any, voters: Any = (), **fields: Any) -> None:
-        """Let node 1 answer fetches with the scripts. With voters, the client can pause."""
+    def start(self, *scripts: Any, **fields: Any) -> None:
+        """Let node 1 answer fetches with the scripts."""
         self.others[1].methods["Fetch"] = in_turn(*scripts)
         context = RunContext("t", b"k" * 32, 0, "s", ADDRESSES, first=1, last=10, **fields)
         self.missing = MissingNodes(
             context, lambda *news: self.told.append(news), lambda: self.unheard
         )
-        self.shared = shared = FetchState(context, self.missing)
-        self.client: Any = node_peers.NodePeers(context, self, shared)
-        if voters:
-            pausing = Pausing(frozenset(voters), self._on_pause, is_hung_up=lambda: self.is_hung_up)
-            self.client = PausingFetches(pausing, self, self.client, shared)
+        self.shared = FetchState(context, self.missing)
+        self.client: Any = node_peers.NodePeers(context, self, self.shared)
 
     def answer_probes(self, script: Any, *nodes: int) -> None:
         for node in nodes:
             self.others[node].methods["Probe"] = in_turn(script)
 
-    async def fetch(self, round: int = 1, node: int = 1, position: int = 0) -> tuple[str, int]:
+    async def fetch(
+        self, round: int = 1, node: int = 1, position: int = 0, kind: Kind = Kind.HALF_STEP
+    ) -> tuple[str, int]:
         """Return "model" or why it is missing, and the time."""
-        wanted = RequestedModel(ModelId(round, node, node), 0, self.window, position, {})
+        wanted = RequestedModel(ModelId(round, node, node, kind), 0, self.window, position, {})
         answer = await self.client.fetch(wanted, TIMEOUTS)
         return answer.kind if isinstance(answer, Missing) else "model", elapsed()
-
-    async def pause(self, work: Any = None, seconds: float = 24) -> asyncio.Task[Any]:
-        task = asyncio.create_task(work or self.fetch())
-        await asyncio.sleep(seconds)
-        self.client.notify_caller()
-        assert self.is_paused and not task.done()
-        return task
 
     @property
     def num_requests(self) -> int:
@@ -126,10 +107,6 @@ class Site:
     def _dial(self, target: Any, tls: Any) -> Channel:
         return self.tunnel if target.gateway else self.others[ADDRESSES.index(target.address)]
 
-    def _on_pause(self, pause: Any) -> set[int]:
-        self.pauses.append(pause)
-        return self.given_up
-
     # ----- as the own peer
 
     async def connect(self) -> None:
@@ -137,12 +114,6 @@ class Site:
 
     async def diagnose(self, node: int, within_s: float) -> str:
         return self.relay_problem
-
-    def notify(self, call: Any) -> None:
-        call(self)
-
-    def set_paused(self, is_paused: bool) -> None:
-        self.is_paused = is_paused
 
 
 @pytest.fixture
@@ -164,7 +135,6 @@ HOLDERS = {
     "not starting": ([heartbeats()], "not-started", 20),
     "leaving": ([heartbeats(1, started=True) + heartbeats()], "gone", 12),
     "leaving late": ([heartbeats(18, started=True) + heartbeats()], "late", 40),
-    "paused": ([heartbeats(started=True, paused=True)], "silent", 20),
     "without an answer": ([[EOF], MODEL], "damaged", 0),
     "damaged once": ([FLIPPED, MODEL], "model", 0),
     "damaged twice": ([FLIPPED, FLIPPED, MODEL], "damaged", 0),
@@ -356,6 +326,22 @@ async def test_nobody_waits_for_a_node_that_the_server_app_has_given_up(site: Si
     assert await site.fetch() == ("known", 0)
 
 
+@pytest.mark.parametrize("kind", [Kind.HALF_STEP, Kind.PART])
+@skipping_time
+async def test_a_void_model_is_not_fetched_but_a_later_one_is(site: Site, kind: Kind) -> None:
+    site.start(MODEL, void={1: 3, 2: 9})
+    assert await site.fetch(2, kind=kind) == await site.fetch(3, kind=kind) == ("known", 0)
+    assert site.num_requests == 0
+    assert await site.fetch(4, kind=kind) == ("model", 0)
+
+
+@pytest.mark.parametrize(("round", "kind"), [(0, Kind.HALF_STEP), (3, Kind.MEAN)])
+@skipping_time
+async def test_only_trained_models_are_void(site: Site, round: int, kind: Kind) -> None:
+    site.start(MODEL, void={1: 3})
+    assert await site.fetch(round, kind=kind) == ("model", 0)
+
+
 @skipping_time
 async def test_rumours_about_working_or_invented_nodes_are_ignored(site: Site) -> None:
     site.start(heartbeats(1, dict.fromkeys([-1, 0, 2, 3, 4], "dead")) + MODEL)
@@ -473,184 +459,3 @@ async def test_a_silence_in_a_tunnel_names_the_problem_of_the_relay(site: Site) 
 def test_a_closed_port_is_told_from_a_broken_network(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(probe, "_open_socket", Mock(side_effect=ConnectionRefusedError))
     assert probe.diagnose(Target(ADDRESSES[0]), None, 1)[0] == "refused"
-
-
-# ----- pauses
-
-ALL = range(4)
-
-
-@skipping_time
-async def test_a_majority_goes_on_without_a_silent_node(site: Site) -> None:
-    site.start([], voters=ALL)
-    site.answer_probes(HERE, 2)
-    site.others[3].methods["Probe"] = in_turn([PeerError("unreadable key")], HERE)
-    assert await site.fetch() == ("silent", 10)
-
-
-@skipping_time
-async def test_half_of_the_nodes_pause_and_that_time_is_held_against_nobody(site: Site) -> None:
-    site.start([], voters=ALL)
-    site.answer_probes(HERE, 2)
-    fetch = await site.pause(seconds=100)
-    assert (site.pauses[0].awaited, site.pauses[0].heard) == ({1}, {0, 2})
-    site.others[1].methods["Fetch"] = in_turn(heartbeats(15, started=True) + MODEL)
-    await asyncio.sleep(10)
-    site.client.notify_caller()
-    assert site.pauses[-1] is None and not site.is_paused
-    assert (await fetch)[0] == "model"
-
-
-@skipping_time
-async def test_the_server_app_can_end_a_pause(site: Site) -> None:
-    site.start([], voters=ALL)
-    site.given_up = {1}
-    assert await (await site.pause()) == ("silent", 30)
-    assert not site.is_paused
-
-
-@skipping_time
-async def test_a_pause_has_a_limit(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outages, "OUTAGE_S", 40.0)
-    site.start([], voters=ALL)
-    with pytest.raises(PeerError, match="no majority of the nodes for 45"):
-        await site.fetch()
-
-
-@skipping_time
-async def test_after_a_pause_the_last_connection_gets_a_minute_to_return(site: Site) -> None:
-    site.start([], voters=ALL)
-    fetch = await site.pause()
-    site.answer_probes(HERE, 2, 3)
-    assert await fetch == ("silent", 75)
-
-
-@skipping_time
-async def test_a_break_that_ends_during_the_count_gives_one_more_attempt(site: Site) -> None:
-    site.start([], voters=ALL)
-    site.answer_probes([3, *HERE], 2, 3)
-    assert (await site.fetch())[0] == "silent"
-    assert site.num_requests == 2
-
-
-@skipping_time
-async def test_nobody_pauses_for_a_node_that_the_server_app_does_not_hear(site: Site) -> None:
-    site.start([], voters=ALL)
-    site.unheard = {1}
-    assert await site.fetch() == ("silent", 10)
-
-
-@pytest.mark.parametrize(("diagnosis", "nodes"), [("refused", [1]), (probe.NOT_INTRODUCED, [2, 3])])
-@skipping_time
-async def test_a_refusal_or_a_handshake_is_an_answer(
-    site: Site, diagnosis: str, nodes: Any
-) -> None:
-    site.start([], voters=ALL)
-    site.diagnosis = diagnosis
-    site.answer_probes(DOWN, *nodes)
-    assert await site.fetch() == ("silent", 10)
-
-
-@skipping_time
-async def test_a_refusal_in_a_tunnel_may_be_the_relays(site: Site) -> None:
-    site.start([], voters=ALL, relays=relays(1))
-    site.diagnosis = "refused"
-    site.tunnel.methods["Probe"] = in_turn([2, *DOWN])
-    await site.pause()
-
-
-@skipping_time
-async def test_a_closed_site_without_a_relay_pauses_whomever_it_hears(site: Site) -> None:
-    site.start([], voters=ALL, relays=relays(0))
-    site.relay_problem = "it is down"
-    site.answer_probes(HERE, 2, 3)
-    fetch = await site.pause(seconds=30)
-    assert site.pauses[0].lacks_relay
-    site.answer_probes(HERE, 1)
-    site.others[1].methods["Fetch"] = in_turn(MODEL)
-    assert (await fetch)[0] == "model"  # it has tried the direct way again
-
-
-@skipping_time
-async def test_an_open_site_without_a_relay_does_not_count_the_closed_ones(site: Site) -> None:
-    site.start([], voters=ALL, relays=relays(1, 2, 3))
-    site.relay_problem = "it is down"
-    site.tunnel.methods["Probe"] = in_turn(HERE)  # direct connections outlive the relay
-    await site.pause(seconds=40)
-    assert site.pauses[0].heard == {0}
-
-
-@pytest.mark.parametrize(("closed", "problem"), [((2, 3), ""), ((), "it is down")])
-@skipping_time
-async def test_an_open_site_goes_on_with_a_majority_that_goes_on_too(
-    site: Site, closed: Any, problem: str
-) -> None:
-    site.start([], voters=ALL, relays=relays(*closed))
-    site.relay_problem = problem
-    site.tunnel.methods["Probe"] = in_turn(HERE)
-    site.answer_probes(HERE, 2, 3)
-    assert (await site.fetch())[0] == "silent"
-    assert not site.is_paused
-
-
-@skipping_time
-async def test_a_node_stops_if_the_others_have_gone_on_but_not_on_the_word_of_one(
-    site: Site,
-) -> None:
-    site.start(absent("dropped"), voters=ALL)
-    site.answer_probes(GONE_ON, 1)
-    site.answer_probes([1, *HERE], 2, 3)
-    assert (await site.fetch())[0] == "dropped"
-    site.answer_probes(GONE_ON, 2)
-    with pytest.raises(LeftBehind):
-        await site.fetch()
-
-
-@skipping_time
-async def test_after_a_pause_an_ended_neighbour_may_mean_that_both_were_left(site: Site) -> None:
-    site.start([], absent("gone"), voters=ALL)
-    asyncio.get_running_loop().call_later(14, site.answer_probes, [8, *GONE_ON], 2, 3)
-    with pytest.raises(LeftBehind):
-        await site.fetch()
-
-
-@pytest.mark.parametrize(("is_hung_up", "seconds"), [(False, 0), (True, 40)])
-@skipping_time
-async def test_without_a_server_app_nobody_hurries_past_an_ended_client(
-    site: Site, is_hung_up: bool, seconds: int
-) -> None:
-    site.start(absent("gone"), voters=ALL)
-    site.is_hung_up = is_hung_up
-    assert await site.fetch() == ("gone", seconds)
-
-
-@skipping_time
-async def test_a_newcomer_that_reaches_no_voter_does_not_train_apart(site: Site) -> None:
-    site.start([], voters=[1, 2, 3])
-    probing = await site.pause(site.client.probe([1, 2], 10))
-    site.answer_probes(HERE, 2)
-    assert [one.holder for one in await probing] == [1]
-    assert 80 < elapsed() < 100 and not site.is_paused
-
-
-@skipping_time
-async def test_a_newcomer_that_misses_no_voter_goes_on_at_once(site: Site) -> None:
-    site.start([], voters=[1, 2, 3])
-    probing = await site.pause(site.client.probe([3], 10))
-    site.answer_probes(HERE, 3)
-    assert not await probing and elapsed() < 40
-
-
-@skipping_time
-async def test_one_answer_of_a_voter_is_enough_for_a_newcomer(site: Site) -> None:
-    site.start([], voters=[1, 2, 3])
-    site.others[2].methods["Probe"] = in_turn(HERE, [])
-    found = await asyncio.wait_for(site.client.probe([1, 2], 10), 11)
-    assert [one.holder for one in found] == [1]
-
-
-@skipping_time
-async def test_fetches_that_fail_together_wait_for_one_headcount(site: Site) -> None:
-    site.start([], voters=ALL)
-    await asyncio.gather(*(site.client._count_heads(node, 5) for node in (1, 2, 3)))
-    assert elapsed() == 5

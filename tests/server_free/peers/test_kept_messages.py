@@ -209,20 +209,14 @@ def test_sums_do_not_push_out_the_two_newest_rounds():
     assert id not in peer
 
 
-@pytest.mark.parametrize(
-    ("checkpoint", "pauses", "stays_s"), [(-1, False, 30), (-1, True, 120), (0, False, 999)]
-)
-def test_a_delivered_model_stays_while_its_reader_may_ask_again(
-    monkeypatch, checkpoint, pauses, stays_s
-):
+@pytest.mark.parametrize(("checkpoint", "stays_s"), [(-1, 30), (0, 999)])
+def test_a_delivered_model_stays_while_its_reader_may_ask_again(monkeypatch, checkpoint, stays_s):
     clock = SimpleNamespace(now=0, monotonic=lambda: clock.now)
     monkeypatch.setattr(training_state, "time", clock)
     peer = Peer(checkpoint=checkpoint)
     id = peer.put(Kind.HALF_STEP, [1])
     peer.box.peek("t", id, 1)
     peer.box.delivered("t", id, 1, retry_s=30)
-    peer.box.wait(peer.client, pauses, for_network=True)
-    peer.box.wait(peer.client, False, for_network=True)
     for now in (29, 31, 119, 121):
         clock.now = now
         peer.go_on()

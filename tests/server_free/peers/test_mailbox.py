@@ -91,28 +91,6 @@ def test_a_retry_is_possible_only_for_a_while(
     assert box.stored_ids("t") == tuple(map(at, (5, 6, 7, 8, 9, 11, 12)))
 
 
-@pytest.mark.parametrize("ends_by_detach", [False, True])
-def test_a_pause_keeps_the_models_that_went_into_the_silence(
-    box: Mailbox, monkeypatch: pytest.MonkeyPatch, ends_by_detach: bool
-) -> None:
-    monkeypatch.setattr("flwr_gossip.server_free.peers.server.training_state.AFTER_PAUSE_S", 0.0)
-    client = box.attach("t", 0, "s")
-    box.put("t", at(1), MODEL, readers=[7])
-    box.delivered("t", at(1), 7, retry_s=1e-9)
-    box.wait(client, True, for_network=True)
-    for round in (2, 3):
-        box.put("t", at(round), MODEL)
-    assert box.stored_ids("t") == (at(1), at(2), at(3))
-    assert box.peek("t", at(4), 8).paused
-    if ends_by_detach:
-        box.detach(client)
-    else:
-        box.wait(client, False, for_network=True)
-    assert not box.peek("t", at(4), 8).paused
-    box.put("t", at(4), MODEL)
-    assert box.stored_ids("t") == (at(3), at(4))
-
-
 def test_models_kept_for_retries_make_room_for_new_ones(box: Mailbox) -> None:
     most = box.memory.max_bytes // MODEL.nbytes
     for round in range(1, 2 * most):

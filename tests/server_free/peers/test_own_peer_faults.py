@@ -6,6 +6,7 @@ import asyncio
 import socket
 import threading
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -22,7 +23,7 @@ from flwr_gossip.server_free.peers.client import (
     own_peer,
     subprocess,
 )
-from flwr_gossip.server_free.peers.client.interface import Pausing, Publication
+from flwr_gossip.server_free.peers.client.interface import Notices, Publication
 from flwr_gossip.server_free.peers.client.resource_cache import ResourceCache
 from flwr_gossip.server_free.peers.orders import inbox
 from flwr_gossip.server_free.peers.orders.invitation import Invitation
@@ -30,13 +31,15 @@ from flwr_gossip.server_free.peers.orders.stream import Content, StreamMessage
 from flwr_gossip.server_free.peers.orders.stripes import encode_stripes
 from flwr_gossip.server_free.peers.types import (
     FetchTimeouts,
+    LeftBehind,
+    Missing,
     ModelId,
     PeerInfo,
     RunContext,
     Traffic,
 )
 from support.scripted_peers import EOF, Call, Channel, in_turn, status
-from support.skipped_time import elapsed, skipping_time
+from support.skipped_time import elapsed, never, skipping_time
 
 CONTEXT = RunContext("t", b"k" * 32, 0, "s", ("127.0.0.1:1",), first=1, last=10)
 SMALL = Publication(ModelId(1, 0, 0), {"w": np.zeros(100)}, [1])
@@ -63,7 +66,6 @@ def own(peer: Channel, monkeypatch: pytest.MonkeyPatch) -> own_peer.LocalPeer:
         ("publish", (CONTEXT, [SMALL], False), 10),
         ("publish", (CONTEXT, [LARGE], False), 10),
         ("set_waiting", (True,), 10),
-        ("set_paused", (True,), 10),
         ("report_missing", (CONTEXT, {}), 10),
         ("diagnose", (CONTEXT, 1, 5), 15),
     ],
@@ -154,21 +156,6 @@ def test_an_inbox_does_not_wait_in_silence(peer: Channel, monkeypatch: pytest.Mo
         opened.next(15)
     with pytest.raises(PeerError, match="is closed"):
         opened.report(1, b"lost")
-
-
-@pytest.mark.usefixtures("own")
-def test_a_paused_client_learns_whom_the_server_app_has_given_up(
-    peer: Channel, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    paused = Mock(fetch=AsyncMock(), notify_caller=lambda: {1})
-    monkeypatch.setattr(link, "PausingFetches", Mock(return_value=paused))
-    peer.methods["ReportMissing"] = in_turn([pb.ReportMissingReply()])
-    pausing = Pausing(frozenset({0, 1}), Mock())
-    with link.GrpcPeerClient(
-        "127.0.0.1:1", CONTEXT, timeout_s=120, return_s=120, pausing=pausing
-    ) as client:
-        client.fetch([ModelId(1, 1, 1)], FetchTimeouts())
-    assert [list(one.missing) for one in peer.requests("ReportMissing")] == [[1]]
 
 
 @skipping_time
@@ -321,18 +308,58 @@ def test_an_error_in_the_child_reaches_the_caller_and_ends_the_child(connect: An
 
 def test_the_child_learns_before_each_fetch_whom_the_serverapp_does_not_hear(connect: Any) -> None:
     def fetch_each(*_):
-        theirs = subprocess.GrpcPeerClient.call_args.kwargs["pausing"]
-        seen.append((theirs.unheard(), theirs.is_hung_up()))
+        seen.append(subprocess.GrpcPeerClient.call_args.kwargs["notices"].unheard())
         yield SMALL[1]
 
     seen, unheard = [], set()
     subprocess.GrpcPeerClient.return_value.fetch_each = fetch_each
-    pausing = Pausing(frozenset({0}), set, lambda: unheard, is_hung_up=lambda: bool(unheard))
-    with connect(pausing=pausing) as client:
+    with connect(notices=Notices(unheard=lambda: unheard)) as client:
         client.fetch([SMALL[0]], FetchTimeouts())
         unheard.add(2)
         client.fetch([SMALL[0]], FetchTimeouts())
-    assert seen == [(set(), False), ({2}, True)]
+    assert seen == [set(), {2}]
+
+
+@pytest.fixture(params=[link.GrpcPeerClient, subprocess.PeerClientProcess])
+def either_client(own: Any, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Any:
+    """Make a real client among five nodes, with or without the process in between."""
+    if request.param is subprocess.PeerClientProcess and not hasattr(socket, "send_fds"):
+        pytest.skip("needs Unix sockets")
+    monkeypatch.setattr(subprocess, "_ChildProcess", ChildThread)
+    context = replace(CONTEXT, addresses=CONTEXT.addresses * 5)
+    return partial(request.param, "127.0.0.1:1", context, timeout_s=120, return_s=120)
+
+
+def test_the_traffic_names_the_silent_holders(either_client, monkeypatch):
+    async def fetch(peers, requested, timeouts):
+        kind = kinds[requested.id.node]
+        return Missing(requested.id, kind, "as scripted") if kind else SMALL.message
+
+    kinds = ["silent", "silent", "unreachable", "late", ""]  # the first is the own peer
+    monkeypatch.setattr(link.NodePeers, "fetch", fetch)
+    with either_client() as client:
+        assert client.traffic.silent == ()
+        client.fetch([ModelId(1, node, node) for node in range(5)], FetchTimeouts())
+        kinds[1] = ""
+        client.fetch([ModelId(2, 1, 1)], FetchTimeouts())
+        traffic = client.traffic
+    assert sorted(traffic.silent) == [1, 2]
+    assert sorted(traffic.followed_by(Traffic(silent=(2, 4))).silent) == [1, 2, 4]
+
+
+@pytest.mark.parametrize(
+    ("method", "arguments"), [("fetch", ([ModelId(1, 1, 1)], FetchTimeouts())), ("probe", ([1],))]
+)
+def test_a_dismissal_ends_a_wait(either_client, monkeypatch, method, arguments):
+    async def wait(*_):
+        failed.side_effect = LeftBehind("the ServerApp went on without it")
+        await never()
+
+    failed = Mock(return_value=frozenset())
+    monkeypatch.setattr(link, "LONG_WAIT_S", 0.01)
+    monkeypatch.setattr(link.NodePeers, method, wait)
+    with pytest.raises(LeftBehind), either_client(notices=Notices(failed=failed)) as client:
+        getattr(client, method)(*arguments)
 
 
 def test_a_fetch_that_is_left_unfinished_is_cancelled_and_spares_the_child(connect, monkeypatch):

@@ -87,6 +87,40 @@ def test_a_resumed_run_keeps_the_named_rounds_and_forgets_failures_and_members()
         assert box.get(training, KEY, FIRST, 1, "s") == NotReady(False, 0, {})
 
 
+@pytest.mark.parametrize(
+    "kind", [Kind.AVERAGE, Kind.MIXED, Kind.MEAN, Kind.ORDERED, Kind.BESIDE, Kind.NEXT_STEP]
+)
+def test_a_repeated_order_drops_only_the_averages_stored_since_it_was_sent(store, kind):
+    box = filled(earlier := ModelId(1, 0, 0, kind), store=store)
+    kept = {earlier}
+    for version in (2, 3):
+        box.open("t", KEY, members=Membership(version, ("a",)))
+        trained = {ModelId(1, version, 0), ModelId(1, version, 0, Kind.PART)}
+        for id in (*trained, ModelId(1, version, 0, kind)):
+            box.put("t", id, MODEL, [1])
+        kept |= trained
+    attach(local_service(box))
+    assert len(box.stored_ids("t")) == len(kept) + 2
+    box.open("t", b"n" * len(KEY), resumed=1, run_no=1, dropped_order=2)
+    store.flush()
+    assert set(box.stored_ids("t")) == {one.id for one in store.models("t")} == kept
+    box.put("t", ModelId(1, 2, 0, kind), OTHER)  # the repetition has another result
+
+
+@pytest.mark.parametrize("origin", ["an earlier run", "a sealed sum"])
+def test_a_repeated_order_drops_no_mean_that_it_could_not_compute_again(origin):
+    sealed, mean = ModelId(1, 0, 0, Kind.SEALED), ModelId(1, 0, 0, Kind.ORDERED)
+    box = filled(sealed)
+    box.open("t", KEY, members=Membership(9, ("a",)))
+    if origin == "a sealed sum":
+        box.free("t", [sealed], mean)
+    box.put("t", mean, MODEL, [1])
+    if origin == "an earlier run":
+        box.open("t", b"m" * len(KEY), resumed=1, run_no=1)
+    box.open("t", b"n" * len(KEY), resumed=1, run_no=2, dropped_order=2)
+    assert mean in box.stored_ids("t")
+
+
 def test_a_release_spares_accounts_and_the_other_nodes_of_the_peer():
     of_other = ModelId(1, 1, 1)
     box = filled(INITIAL, FIRST, ACCOUNT, final_id(0), of_other, checkpoint=1)
@@ -217,14 +251,15 @@ def test_a_secure_sum_waits_for_an_evaluation_until_that_fails():
     assert isinstance(box.peek("t", masked, 1), NotReady)
 
 
-def test_readers_learn_of_a_pause_and_of_a_crash():
-    async def pause(attached):
-        for paused in (True, False):
-            await service.Wait(pb.WaitRequest(attachment=attached.attachment, paused=paused), None)
-            assert box.peek("t", FIRST, 1).paused == paused
+def test_readers_learn_of_a_wait_and_of_a_crash():
+    async def wait(attached):
+        for waiting in (True, False):
+            request = pb.WaitRequest(attachment=attached.attachment, waiting=waiting)
+            await service.Wait(request, None)
+            assert box.peek("t", FIRST, 1).waiting == waiting
 
     service = local_service(box := filled())
-    attach(service, meanwhile=pause, segment="s")
+    attach(service, meanwhile=wait, segment="s")
     assert box.peek("t", FIRST, 1).kind == "gone"
 
 

@@ -8,15 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from flwr_gossip.server_free.peers import peer_pb2 as pb
-from flwr_gossip.server_free.peers.client.channels import Target
-from flwr_gossip.server_free.peers.client.node_peers import NodePeers
-from flwr_gossip.server_free.peers.pauses.headcount import HeadCounter
 from flwr_gossip.server_free.peers.tunnel import site
 from flwr_gossip.server_free.peers.tunnel.connection import Connection, cancel
 from flwr_gossip.server_free.peers.tunnel.protocol import Read
-from flwr_gossip.server_free.peers.types import RunContext
-from flwr_gossip.server_free.reachability import RelayAccess
 from support.tunnels import RUN, echo_site, running_relay, who_answers
 
 from .test_tunnel import environment, in_loop  # noqa: F401
@@ -86,30 +80,3 @@ async def test_nothing_is_dialled_for_a_client_that_has_left(tmp_path, slow):
         with closing(Connection(ours)) as client:
             assert await own._runs[RUN]._reach(0, client) is None
     assert slow.asked == []
-
-
-@pytest.mark.parametrize(
-    ("closed", "reason", "expected"),
-    [
-        ((0, 2, 3), "", {1, 2, 3}),
-        ((0, 2, 3), "no answer", {1, 2}),
-        ((2, 3), "no answer", {1, 2, 3}),
-    ],
-)
-@in_loop
-async def test_a_closed_site_counts_on_new_tunnels_only_if_its_relay_answers(
-    monkeypatch, closed, reason, expected
-):
-    async def probe(counter, target, node, limit_s):
-        probed.add(node)
-        return pb.ProbeReply()
-
-    probed, access = set(), RelayAccess((b"",), closed=closed)
-    context = RunContext("t", b"k" * 32, 0, "s", ("a:1",) * 4, relays=access)
-    own = SimpleNamespace(diagnose=lambda *_: asyncio.sleep(0, reason))
-    peers = NodePeers(context, own, SimpleNamespace(missing=SimpleNamespace(has_failed=None)))
-    peers.routes = SimpleNamespace(target=lambda _: asyncio.sleep(0))
-    peers._channels[Target("a:1", node=2)] = None
-    monkeypatch.setattr(HeadCounter, "_probe", probe)
-    await HeadCounter(context, own, peers).count(range(4), 60.0, lambda _: probed >= expected)
-    assert probed == expected

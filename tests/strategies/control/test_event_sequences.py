@@ -1,14 +1,12 @@
 """Random histories of failures, played against the state machine that decides who is in."""
 
 import ast
-from itertools import combinations
 from pathlib import Path
 from random import Random
 
 import pytest
 
 from flwr_gossip.server_free.connectivity.outages import OUTAGE_S
-from flwr_gossip.server_free.connectivity.quorum import NO_MAJORITY_S
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.strategies.control import machine
 from simulated_nodes import TIMEOUT_S, Deployment
@@ -52,7 +50,6 @@ def with_any_options(random, num_nodes, script):
         num_nodes,
         script,
         rounds_per_lease=random.choice([None, 1, 3]),
-        has_more_rounds=random.random() < 0.5,
         seed=random.random(),
     )
 
@@ -74,14 +71,13 @@ def histories():
 
 
 @pytest.mark.slow
-def test_at_most_one_side_has_a_part_in_a_round():
-    num_chosen = 0
+def test_all_sides_that_the_server_hears_finish_each_order():
+    """The run can choose a side only afterwards, from their replies."""
     for seed, deployment in played(one_split, range(60)):
-        for order in deployment.orders:
-            sides = {order.sides[node] for node in order.replied & order.sides.keys()}
-            assert not any(a.isdisjoint(b) for a, b in combinations(sides, 2)), seed
-        num_chosen += any("do not all reach each other" in line for line in deployment.log)
-    assert num_chosen > 15
+        uncallable = [side for _, name, *side in one_split(seed).script if name == "cut_lines"]
+        heard = set(range(len(deployment.sites))).difference(*uncallable)
+        assert len(deployment.orders) == ROUNDS or not heard, seed
+        assert all(heard <= order.replied for order in deployment.orders), seed
 
 
 @pytest.mark.slow
@@ -106,7 +102,7 @@ def test_each_wait_has_a_deadline(histories):
         for order in deployment.orders:
             stood_s = sum(max(0, min(b, order.ended) - max(a, order.began)) for a, b in outages)
             waited_s = order.ended - order.began - stood_s
-            assert waited_s <= TIMEOUT_S + NO_MAJORITY_S + SLACK_S, seed
+            assert waited_s <= TIMEOUT_S + SLACK_S, seed
 
 
 def test_the_histories_reach_the_rare_ways_of_the_machine(histories):

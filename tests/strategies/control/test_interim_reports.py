@@ -16,15 +16,9 @@ from flwr.app import ConfigRecord, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.clients.lease import reporter, run_watch, serving
-from flwr_gossip.server_free.connectivity.quorum import PauseState
 from flwr_gossip.server_free.errors import NoNodesLeft, RosterError
 from flwr_gossip.server_free.messages import RECORD
-from flwr_gossip.server_free.messages.reports import (
-    EvaluationFacts,
-    PauseReport,
-    Report,
-    TrainFacts,
-)
+from flwr_gossip.server_free.messages.reports import EvaluationFacts, Report, TrainFacts
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.display import RunProgress
 from flwr_gossip.server_free.runs.reader import METRICS, REMOVED, Tail
@@ -182,9 +176,6 @@ def test_quick_rounds_are_reported_together(monkeypatch: pytest.MonkeyPatch) -> 
         Report(reached=1, rounds=[1, 2]),
         Report(reached=1, evaluations=EvaluationFacts(evaluated=[1])),
         Report(reached=1, rounds=[1], trainings=TrainFacts(odd_metrics={"loss": {2: 1.0}})),
-        PauseReport(
-            pause=PauseState(round=1, awaited=frozenset({NODES}), heard=frozenset(range(NODES)))
-        ),
         None,
     ],
 )

@@ -35,7 +35,7 @@ def test_an_outage_that_flower_does_not_notice_costs_nothing_after_the_first_cal
     assert_unbroken(Deployment(3, [(at, "cut"), (at + 20, "mend")], rounds_per_lease=2).run(4))
 
 
-@pytest.mark.parametrize(("lost", "at"), [("its reply", 17), ("the next one", 18)])
+@pytest.mark.parametrize(("lost", "at"), [("its reply", 19), ("the next one", 20)])
 def test_flower_loses_a_message_while_the_leases_change(lost, at):
     script = [(at, "cut"), (200, "swallow", 0), (200, "mend")]
     deployment = Deployment(2, script, rounds_per_lease=2).run(4)

@@ -3,10 +3,8 @@
 import pytest
 from flwr.app import Message
 
-from flwr_gossip.server_free.connectivity.outages import OUTAGE_S
-from flwr_gossip.server_free.connectivity.quorum import PauseState
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.messages.reports import PauseReport, Report
+from flwr_gossip.server_free.messages.reports import Report, TrafficFacts
 from flwr_gossip.strategies.nodes.interims import Interims
 from support.scripted_nodes import NODES, ROUNDS, content_of, report, request_to
 
@@ -20,11 +18,6 @@ def interims(nodes):
 
 def trained(round, **fields):
     return Message(report(**{"rounds": [round], "reached": round} | fields), 1, "train")
-
-
-def paused(**changes):
-    pause = PauseState(**{"round": 1, "awaited": {1}, "heard": {0}} | changes)
-    return Message(content_of(PauseReport(pause=pause)), 1, "train")
 
 
 def test_a_node_without_a_lease_has_the_timeout_for_each_round_that_is_left(interims, nodes):
@@ -43,31 +36,6 @@ def test_nodes_with_leases_have_the_timeout_from_the_latest_report(interims, nod
     assert interims.deadline(10, ROUNDS, [0, 1]) == 17
 
 
-def test_a_round_gets_its_whole_time_again_after_a_pause(interims, nodes):
-    interims.add(0, paused())
-    assert [interims.deadline(10, ROUNDS, [node]) for node in (0, 1)] == [OUTAGE_S + 10, 10]
-    nodes.now = 50
-    interims.add(0, Message(content_of(PauseReport()), 1, "train"))
-    assert interims.deadline(10, ROUNDS, [0]) == 60
-
-
-def test_repeated_pauses_cannot_hold_up_a_run_forever(interims, nodes):
-    interims.add(0, paused())
-    nodes.now = OUTAGE_S + 5
-    interims.add(0, paused())
-    assert {interims.deadline(10, ROUNDS, [node]) for node in (0, 1)} == {OUTAGE_S + 10}
-
-
-@pytest.mark.parametrize(
-    "changes",
-    [{"awaited": {NODES}}, {"down": {-1}}, {"awaited": set()}, {"heard": {2}}, {"round": -1}],
-)
-def test_an_impossible_pause_is_refused(interims, changes):
-    with pytest.raises(PlanError, match="pause"):
-        interims.add(0, paused(**changes))
-    assert interims.pauses == {}
-
-
 @pytest.mark.parametrize(("rounds", "reached"), [([], 1), ([], ROUNDS), ([1, 2], 2), ([3], 2)])
 def test_a_node_that_reports_wrong_rounds_is_no_longer_believed(interims, rounds, reached):
     interims.add(0, trained(1))
@@ -83,3 +51,19 @@ def test_a_round_ends_when_each_node_has_reported_it_or_failed(interims):
     interims.add_reply(3, None)
     assert interims.add(3, trained(1)) is None
     assert list(interims.take(ROUNDS).trained[1]) == [0, 1, 2]
+
+
+def test_no_round_ends_once_a_report_names_a_silent_peer(interims):
+    """The order may be repeated, and its rounds must not be recorded twice."""
+    interims.add_reply(3, None)
+    for node in (0, 1, 2):
+        interims.add(node, trained(1))
+    assert interims.take(ROUNDS).rounds == range(1, 2)
+    lacking = Report(rounds=[2], reached=2, traffic=TrafficFacts(silent=(1,)))
+    interims.add(0, Message(content_of(lacking), 1, "train"))
+    for node in (1, 2):
+        interims.add(node, trained(2))
+    assert interims.take(ROUNDS) is None
+    for node in (0, 1, 2):
+        interims.add(node, trained(3))
+    assert interims.take(ROUNDS) is None

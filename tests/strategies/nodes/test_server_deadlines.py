@@ -9,7 +9,6 @@ import pytest
 from flwr.app import ConfigRecord, Error, Message, RecordDict
 
 from flwr_gossip.server_free.connectivity.outages import OUTAGE_S
-from flwr_gossip.server_free.connectivity.quorum import PauseState
 from flwr_gossip.server_free.errors import NoNodesLeft, RosterError
 from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.server_free.messages import (
@@ -20,7 +19,7 @@ from flwr_gossip.server_free.messages import (
     missing_to_table,
     read,
 )
-from flwr_gossip.server_free.messages.reports import MixFacts, PauseReport, Report
+from flwr_gossip.server_free.messages.reports import MixFacts, Report
 from flwr_gossip.server_free.messages.requests import RunAttempt, RunNodes, RunSetup, SegmentRequest
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.plans.serialization import PlanContent
@@ -140,10 +139,6 @@ def trained(round, without=(), kind="silent", of_round=11):
     return Report(rounds=[round], reached=round, mixings=mixings)
 
 
-PAUSED = PauseReport(
-    pause=PauseState(round=11, awaited=frozenset({1}), heard=frozenset({0}), down=frozenset())
-)
-GOES_ON = PauseReport()
 CRASHED = Error(ErrorCode.CLIENT_APP_CRASHED, "it died")
 
 
@@ -212,31 +207,6 @@ def test_a_node_that_misses_the_timeout_of_a_project_s_strategy_stays_live(nodes
     assert nodes.order(11, strategy_timeout_s=own_s) == own_s
     assert nodes.roster.live == set(NODES)
     assert nodes.roster.failures[0] == [f"no reply within timeout={own_s} s"]
-
-
-PAUSES = {
-    "without end": ([(50, 0, PAUSED)], 50 + OUTAGE_S),
-    "repeated": ([(50, 0, PAUSED), (5000, 0, PAUSED)], 50 + OUTAGE_S),
-    "over": ([(50, 0, PAUSED), (5000, 0, GOES_ON)], 5000),
-    "over too late": ([(50, 0, PAUSED), (100 + OUTAGE_S, 0, GOES_ON)], 50 + OUTAGE_S),
-    "never begun": ([(50, 0, GOES_ON)], 0),
-    "ended by a round": ([(50, 0, PAUSED), (500, 0, trained(11))], 500),
-    "twice in a round": ([(50, 0, PAUSED), (500, 0, GOES_ON), (550, 0, PAUSED)], 50 + OUTAGE_S),
-    "in two rounds": ([(50, 0, PAUSED), (500, 0, trained(11)), (550, 0, PAUSED)], 550 + OUTAGE_S),
-    "while others train": ([(50, 0, PAUSED), (500, 2, trained(11))], 500 + OUTAGE_S),
-}
-
-
-@pytest.mark.parametrize("case", PAUSES)
-def test_the_pauses_of_a_round_do_not_count_up_to_the_length_of_an_outage(nodes, case):
-    nodes.step_s = 50
-    nodes.reports, counts_from = PAUSES[case]
-    assert nodes.order(15) == counts_from + TIMEOUT_S
-
-
-def test_a_pause_ends_with_the_reply_of_its_node(nodes):
-    nodes.reports, nodes.replies = [(50, 0, PAUSED)], {0: (200, CRASHED)}
-    assert nodes.order(15) == 300
 
 
 @pytest.mark.parametrize(

@@ -247,9 +247,11 @@ def test_rounds_that_will_be_repeated_with_all_arrays_are_not_recorded(trained, 
     run, add_rounds = Mock(runtime=Mock(leases=None), _is_outdated=lambda *_: False), Mock()
     underway = Mock(ended=Mock(rounds=range(1, 3), trained=trained))
     run.stop = Stop()
+    run.spec = Mock(signature="ab", **{"settings.wait_for": 1})
+    run.state = Mock(unreturned="", names=())
     run.carrier.carry_out = lambda order, records, briefing, meanwhile: meanwhile(underway)
     order = SegmentOrder(first=1, last=9, tasks={})
-    TrainingRun._send(run, order, Mock(), Mock(attempt=1), add_rounds)
+    TrainingRun.send(run, order, Mock(), Mock(attempt=1), add_rounds)
     assert add_rounds.call_count == count
 
 

@@ -170,31 +170,36 @@ def test_a_restart_of_the_relay_costs_no_model(
 @pytest.mark.slow
 @pytest.mark.parametrize(("num_open", "overlap"), [(1, False), (0, True)])
 @pytest.mark.usefixtures("patient_fetches")
-def test_the_sites_pause_while_the_only_relay_is_away(
+def test_an_order_is_repeated_if_the_only_relay_was_away(
     relay: TappedRelay, start: Start, num_open: int, overlap: bool, monkeypatch: Any, caplog: Any
 ) -> None:
     monkeypatch.setattr("flwr_gossip.server_free.peers.client.node_peers.RECONNECT_S", 0.0)
-    monkeypatch.setattr("flwr_gossip.server_free.peers.pauses.fetches.SHORTEST_COUNT_S", 2.0)
+    # These limits do run out here, so they cannot be those of patient_probes.
+    monkeypatch.setattr("flwr_gossip.server_free.peers.client.node_peers.PROBE_S", 5.0)
+    monkeypatch.setattr("flwr_gossip.server_free.peers.client.probe.DIAGNOSE_S", 3.0)
 
-    def start_when_all_pause() -> None:
+    def start_when_all_have_gone_on() -> None:
         try:
-            wait_until(lambda: caplog.text.count("again: no model of round") >= 3)
+            wait_until(lambda: len(in_last_round) == 3)
         finally:
             relay.start()
 
     def stop(node: int, round: int) -> None:
-        if (node, round) == (0, 3):
+        if (node, round) == (0, 3) and starter.ident is None:  # not in the repetition
             relay.stop()
             starter.start()
+        if round == ROUNDS:
+            in_last_round.add(node)
 
-    starter = threading.Thread(target=start_when_all_pause)
+    in_last_round: set[int] = set()
+    starter = threading.Thread(target=start_when_all_have_gone_on)
     options = {"rounds_per_message": ROUNDS, "overlap": overlap}
     strategy = Gossip("complete", relay=relay.address, peer_timeout=5.0, **options)
     result = deployed(strategy, sites(start, num_open, 3), None, ROUNDS, before_train=stop)
     starter.join(TIMEOUT_S)
     assert not starter.is_alive()
     assert (result.missing_models, result.failures) == ([], {})
-    assert caplog.text.count("no relay leads to it, and its side has no majority") >= 3
+    assert caplog.text.count("The network was split, so the nodes begin their work again.") == 1
     unbroken = play(Gossip("complete", **options), quadratic_app(), 3, ROUNDS, initial("float64"))
     np.testing.assert_allclose(to_vector(result.arrays), to_vector(unbroken.arrays), atol=1e-12)
 

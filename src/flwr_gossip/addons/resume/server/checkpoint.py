@@ -181,6 +181,11 @@ class Checkpoint:
         with self._required():
             (self.folder / SUMMED_ROUND).unlink(missing_ok=True)
             self._append(Abandoned(repeated_sums))
+        return self.next_run()
+
+    def next_run(self) -> int:
+        """Take a new run number, and return it."""
+        with self._required():
             self._append(Resumption(self._run_no + 1))
         self._run_no += 1
         return self._run_no
