@@ -25,7 +25,7 @@ from hypothesis import settings
 from flwr_gossip.server_free.support.offline_ray import offline_ray_variables
 from running_clock import RunningClock
 
-pytest_plugins = ["plugins.cpu_times", "plugins.hangs"]
+pytest_plugins = ["plugins.cpu_times", "plugins.deadline", "plugins.hangs"]
 collect_ignore = ["stress"]  # scripts, and links to the folders that they import
 
 settings.register_profile("tests", deadline=None, max_examples=50)  # a busy machine may be slow

@@ -24,7 +24,7 @@ jobs:
         if: github.event_name != 'schedule'
         run: |
           git config --global --add safe.directory "$PWD"
-          sudo --preserve-env env "PATH=$PATH" .ci/run
+          sudo --preserve-env env "PATH=$PATH" .ci/run --all
       - name: The newest Flower
         if: github.event_name == 'schedule'
         run: |

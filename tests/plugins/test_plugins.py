@@ -92,6 +92,14 @@ def test_the_cpu_time_of_a_test_includes_the_processes_that_it_starts(tmp_path):
     assert len(times) == 2 and min(times.values()) >= 0.25
 
 
+@pytest.mark.slow
+def test_after_the_deadline_tests_are_skipped_and_counted(tmp_path):
+    source = "import os\ndef test_a(): os.environ['TESTS_DEADLINE'] = '0'\ndef test_b(): assert 0"
+    done = run_suite(tmp_path, source, "-pplugins.deadline")
+    assert "1 passed, 1 skipped" in done.stdout
+    assert "SKIPPED for lack of time: 1 tests" in done.stdout
+
+
 def test_the_summary_has_all_folders_and_the_twenty_most_expensive_cases(tmp_path):
     rows = [[f"tests/a/test_x.py::test[{n}/2]", n] for n in range(25)]
     rows += 2 * [["tests/test_y.py::test", 20]]
