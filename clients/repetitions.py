@@ -50,7 +50,8 @@ def repeatable(
                     snapshot[f"{marker}.{key}"] = deepcopy(record)  # arrays share their bytes
 
     yield begin
-    state.update(snapshot)
+    if state or len(snapshot) > 1:  # a node without a state needs no context
+        state.update(snapshot)
 
 
 def replace_state(state: RecordDict, saved: RecordDict) -> None:
