@@ -71,11 +71,8 @@ class MaskedGroup:
             return Pooled(None, training)
 
         training = replace(training, rounded={})
-        term, bound_to = (
-            Term.of(trained, start, weight, self.signature),
-            self._bound_to(round, roll),
-        )
-        mean = self.means.mean(round, nodes, term, bound_to=bound_to)
+        term = Term.of(trained, start, weight, self.signature)
+        mean = self.means.mean(round, nodes, term, bound_to=self._bound_to(round, roll))
         if isinstance(mean, Skipped):
             return Pooled(None, without_result(training, mean, 0))
         if training.names is None:  # it has not trained, and learns the arrays' names from others
