@@ -101,7 +101,8 @@ def readmit(run: TrainingRun) -> None:
     """Let nodes return, join and leave, and notify the peers before any model is read."""
     roster, state = run.roster, run.state
     change = run.planner.arrivals.poll(state.plan, None if state.is_over else state.last + 1)
-    for node in run.splits.leave_out_still_apart(set(change.returned) - change.relocated):
+    returned = set(change.returned) - change.relocated
+    for node in run.splits.leave_out_still_apart(returned, state.layout(run.spec)):
         change.returned.remove(node)
     if not (change.removed or change.returned or change.relocated):
         return

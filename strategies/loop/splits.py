@@ -17,25 +17,25 @@ half; see :mod:`..control.machine.failure_detector`.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Set
+from collections.abc import Callable, Collection, Sequence, Set
 from dataclasses import dataclass, field, replace
-from itertools import count
 from logging import INFO, WARNING
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from flwr_gossip.server_free.arrays.layouts import ArrayLayout
 from flwr_gossip.server_free.errors import NoNodesLeft
-from flwr_gossip.server_free.plans import VACANT
+from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.runs.events import Event
 from flwr_gossip.server_free.support.logs import log, node_list, time_text
 from flwr_gossip.server_free.topologies.explicit import connected_parts
+from flwr_gossip.strategies.control.stopping import Stop
 from flwr_gossip.strategies.nodes.connections import Pair
 from flwr_gossip.strategies.nodes.messenger import Answers
-from flwr_gossip.strategies.values.order import Order, SegmentOrder, Task, UserRecords
-from flwr_gossip.strategies.values.outcome import NewEvents
-
-if TYPE_CHECKING:
-    from .training_run import TrainingRun
+from flwr_gossip.strategies.nodes.roster import Roster
+from flwr_gossip.strategies.runtimes.runtime import Runtime
+from flwr_gossip.strategies.values.order import Order, SegmentOrder, UserRecords
+from flwr_gossip.strategies.values.spec import RunSpec
+from flwr_gossip.strategies.values.state import RunState
 
 NO_MAJORITY_S = 600.0
 """Seconds after which a side with less than half of the nodes goes on."""
@@ -46,7 +46,7 @@ and TCP itself restore the connections at different times."""
 
 _PROBE_AGAIN_S = 1.0
 
-_MOST_REPEATS = 3
+MOST_REPEATS = 3
 """How often one order may be repeated. Each time counts for epsilon."""
 
 
@@ -61,68 +61,43 @@ class Probes(NamedTuple):
 
 @dataclass(slots=True)
 class Splits:
-    """Keeps the orders of one deployment from counting if its network was split."""
+    """Finds the sides of one deployment's network, and keeps only one of them in the roster."""
 
-    run: TrainingRun
+    roster: Roster
+    runtime: Runtime
+    state: RunState
+    stop: Stop
+    peer_timeout: float
+    is_saving: Callable[[], bool]
+    """Returns whether the run has a checkpoint."""
+    send_probes: Callable[[Collection[int], ArrayLayout], Answers]
+    """Has these nodes probe all live peers. The layout keeps the running order repeatable."""
+    record: Callable[[Sequence[Event]], None]
     _broken: set[Pair] = field(default_factory=set)  # pairs that are known not to split the nodes
 
-    def outlast(
-        self,
-        order: Order,
-        records: UserRecords,
-        layout: ArrayLayout,
-        send: Callable[[int], Answers],
-    ) -> Answers:
-        """Return the answers that count. ``send`` gets the number of repetitions so far."""
-        run, roster = self.run, self.run.roster
-        num_failures = {node: len(reasons) for node, reasons in roster.failures.items()}
-        for num_repeats in count():
-            order_no, sent_at, live = run.carrier.next_order_no, time.monotonic(), set(roster.live)
-            answers = send(num_repeats)
-            run.go_on_as(replace(run.spec, dropped_order=0))
-            lost = self._lost_pairs(answers)
-            failed = answers.reports.keys() - roster.live  # perhaps only for lack of a model
-            is_spoiled = False
-            if not lost <= self._broken:
-                roster.live |= failed
-                is_spoiled = self._decide(order, layout, answers, lost, sent_at)
-            if isinstance(order, SegmentOrder) and order.has_rounds:
-                roster.void |= dict.fromkeys((live - roster.live) & roster.cut_off, order.last)
-            may_repeat = is_spoiled and num_repeats < _MOST_REPEATS
-            if not (may_repeat and _can_repeat(run, order, records, answers, live)):
-                roster.leave_out(failed)
-                break
-            log(INFO, "The network was split, so the nodes begin their work again.")
-            roster.forgive(answers.reports.keys() & roster.live, num_failures)
-            run.carrier.messenger.known_missing.difference_update(answers.missing)
-            run.go_on_as(replace(run.spec, dropped_order=order_no))
-            run.roll_back(order, layout, answers)
-        apart = {node for node, until in roster.apart_until.items() if until > sent_at}
-        return self._without(apart, answers) if apart and not order.model else answers
+    def judge(self, order: Order, layout: ArrayLayout, answers: Answers, sent_at: float) -> bool:
+        """Leave out all sides but one; return whether the order is spoiled for that one too.
 
-    def _without(self, apart: Set[int], answers: Answers) -> Answers:
-        """Return the answers as if the nodes that were ``apart`` had not replied."""
-        self.run.carrier.messenger.known_missing.difference_update(
-            entry for entry in answers.missing if entry.reader in apart
-        )
-        return replace(
-            answers,
-            replies={node: one for node, one in answers.replies.items() if node not in apart},
-            reports={node: one for node, one in answers.reports.items() if node not in apart},
-            missing=tuple(entry for entry in answers.missing if entry.reader not in apart),
-        )
+        If nodes have lost each other, those that failed are live again afterwards, since they may
+        only have lacked a model. The caller leaves them out unless it repeats the order.
+        """
+        lost = self._lost_pairs(answers)
+        if lost <= self._broken:
+            return False
+        self.roster.live |= answers.reports.keys()
+        return self._decide(order, layout, answers, lost, sent_at)
 
-    def leave_out_still_apart(self, returned: Collection[int]) -> set[int]:
+    def leave_out_still_apart(self, returned: Collection[int], layout: ArrayLayout) -> set[int]:
         """Leave out the ``returned`` nodes that still do not reach the others, and return them.
 
         Otherwise each of their returns would cost the others an order.
         """
-        roster = self.run.roster
+        roster = self.roster
         doubted = roster.apart_until.keys() & returned
         others = roster.live - doubted
         if not (doubted and others):
             return set()
-        sides = self._probe(doubted, self.run.state.layout(self.run.spec)).sides
+        sides = self._probe(doubted, layout).sides
         joined = {node for side in sides if not side.isdisjoint(others) for node in side}
         self._mark_apart(doubted - joined, others)
         for node in doubted & joined:
@@ -131,7 +106,7 @@ class Splits:
 
     def _lost_pairs(self, answers: Answers) -> set[Pair]:
         """Return who has found whose peer silent, although both have answered the order."""
-        roster, nodes = self.run.roster, set(answers.reports)
+        roster, nodes = self.roster, set(answers.reports)
         if 2 * len(nodes & roster.live) > len(nodes):  # the others are out of the run anyway
             nodes &= roster.live
         has_wrong_address = roster.connections.never_connected
@@ -146,7 +121,7 @@ class Splits:
         self, order: Order, layout: ArrayLayout, answers: Answers, lost: Set[Pair], sent_at: float
     ) -> bool:
         """Leave out all sides but one; return whether the order is spoiled for that one too."""
-        live = self.run.roster.live
+        live = self.roster.live
         first = self._probe(live, layout)
         healed = {pair for pair in lost - first.failed if live.issuperset(pair)}
         was_outage = self._was_outage(healed, len(answers.reports), sent_at)
@@ -168,48 +143,43 @@ class Splits:
         """Return whether pairs that connect again were cut by something that hit most nodes."""
         if 2 * len({reader for reader, _ in healed}) > num_nodes:
             return True
-        if (leases := self.run.runtime.leases) is None:
+        if (leases := self.runtime.leases) is None:
             return False
         with leases.step() as control:
             return control.detector.had_outage(since)
 
     def _await_side(self, probes: Probes, layout: ArrayLayout) -> Probes:
         """Probe again and again until a side may go on; return the last results."""
-        run, cause = self.run, _describe(probes)
+        cause = _describe(probes)
         log(WARNING, "Pausing until the connections are back: %s.", cause)
-        pause = Event.now("pause", run.state.last + 1, run.roster.live, cause)
-        run.apply(NewEvents((pause,)))
+        pause = Event.now("pause", self.state.last + 1, self.roster.live, cause)
+        self.record((pause,))
         paused_at = changed_at = time.monotonic()
         while probes.failed and not self._may_go_on(probes, paused_at, changed_at):
             time.sleep(_PROBE_AGAIN_S)
-            earlier, probes = probes, self._probe(run.roster.live, layout)
+            earlier, probes = probes, self._probe(self.roster.live, layout)
             changed_at = changed_at if probes.sides == earlier.sides else time.monotonic()
-        run.apply(NewEvents((pause.over(),)))
+        self.record((pause.over(),))
         log(INFO, "The pause has ended after %s.", time_text(time.monotonic() - paused_at))
         return probes
 
     def _may_go_on(self, probes: Probes, paused_at: float, changed_at: float) -> bool:
         """Return whether the wait ends. A stop must not put a minority's work in the checkpoint."""
-        run, now = self.run, time.monotonic()
-        surplus = 2 * len(probes.sides[0]) - len(run.roster.live)
+        now = time.monotonic()
+        surplus = 2 * len(probes.sides[0]) - len(self.roster.live)
         is_enough = surplus > 0 or (surplus == 0 and not probes.lacks_relay)
-        if run.stop.is_requested() and run.checkpointer.is_saving and not is_enough:
+        if self.stop.is_requested() and self.is_saving() and not is_enough:
             raise NoNodesLeft(f"the run was stopped while {_describe(probes)}.")
-        if now - paused_at >= NO_MAJORITY_S or run.stop.is_requested():
+        if now - paused_at >= NO_MAJORITY_S or self.stop.is_requested():
             return True
-        return is_enough and now - changed_at >= SETTLE * run.spec.settings.peer_timeout
+        return is_enough and now - changed_at >= SETTLE * self.peer_timeout
 
     def _mark_apart(self, nodes: Set[int], side: Set[int]) -> None:
         for node in sorted(nodes):
-            self.run.roster.mark_apart(node, f"it has lost its connection to {node_list(side)}")
+            self.roster.mark_apart(node, f"it has lost its connection to {node_list(side)}")
 
     def _probe(self, nodes: Collection[int], layout: ArrayLayout) -> Probes:
-        """Have ``nodes`` probe all live peers. The ``layout`` keeps an order repeatable."""
-        run, roster = self.run, self.run.roster
-        order = SegmentOrder.after(
-            run.state.last, dict.fromkeys(sorted(nodes), Task()), roster.live
-        )
-        answers = run.send(order, UserRecords(run.spec.train_config), layout)
+        roster, answers = self.roster, self.send_probes(nodes, layout)
         roster.check_alive()
         roster.connections.forget_outages()
         live, reports = roster.live, answers.reports
@@ -234,26 +204,33 @@ def _describe(probes: Probes) -> str:
     return f"{node_list({reader for reader, _ in probes.failed})} cannot reach all others"
 
 
-def _can_repeat(
-    run: TrainingRun, order: Order, records: UserRecords, answers: Answers, members: Set[int]
+def without_nodes(answers: Answers, nodes: Set[int]) -> Answers:
+    """Return the answers as if ``nodes`` had not replied."""
+    return replace(
+        answers,
+        replies={node: one for node, one in answers.replies.items() if node not in nodes},
+        reports={node: one for node, one in answers.reports.items() if node not in nodes},
+        missing=tuple(entry for entry in answers.missing if entry.reader not in nodes),
+    )
+
+
+def can_repeat(
+    spec: RunSpec, plan: Plan, order: Order, records: UserRecords, answers: Answers, has_all: bool
 ) -> bool:
     """Return whether the peers can drop an order, and a second sum would reveal nothing.
 
-    A masked sum stays if any node has its result. Else it is repeated only with all ``members``.
+    A masked sum stays if any node has its result. Else it is repeated only if the run still
+    ``has_all`` the nodes with which the order began.
     """
     if records.early_cutoff:  # stragglers are still at work
         return False
-    # A round with several models has several orders, and the peers can only drop it as a whole.
-    if isinstance(order, SegmentOrder) and order.has_rounds and order.model:
-        is_whole = set(run.state.plan.active(order.first)) <= {VACANT, *order.tasks}
-        if not is_whole:
-            return False
+    training = order if isinstance(order, SegmentOrder) and order.has_rounds else None
+    if training and not training.has_whole_rounds(plan):
+        return False
     reports = [reported.report for reported in answers.reports.values()]
-    has_all = members <= run.roster.live
-    if run.spec.is_masked and order.model and order.model.averagers:
+    if spec.is_masked and order.model and order.model.averagers:
         included = order.model.model.included_slots
         return has_all and all(included <= set(report.mixings.lacking) for report in reports)
-    has_rounds = isinstance(order, SegmentOrder) and order.has_rounds
-    if has_rounds and (run.spec.settings.secure or (run.spec.is_masked and not order.model)):
+    if training and (spec.settings.secure or (spec.is_masked and not order.model)):
         return has_all and not any(r.rounds and not r.trainings.unpublished for r in reports)
     return True

@@ -20,7 +20,6 @@ retries, based on the checks here.
 from __future__ import annotations
 
 from flwr_gossip.server_free.arrays.layouts import omitted_arrays
-from flwr_gossip.server_free.plans import VACANT
 from flwr_gossip.strategies.nodes.interims import EndedRounds
 from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.nodes.roster import Roster
@@ -32,7 +31,7 @@ TRAINING = "training"
 EVALUATION = "evaluation"
 
 
-def may_be_repeated(spec: RunSpec, state: RunState, order: Order) -> bool:
+def may_have_first_calls(spec: RunSpec, state: RunState, order: Order) -> bool:
     """Return whether an order may contain the first calls without the unreturned arrays."""
     if not spec.drops_by_default or state.unreturned or spec.settings.wait_for < 1:
         return False
@@ -42,10 +41,7 @@ def may_be_repeated(spec: RunSpec, state: RunState, order: Order) -> bool:
         return is_dropped and any(task.evaluate for task in order.tasks.values())
     if order.first == 1:  # nobody knows yet what the training returns
         return order.last > 1 and len(spec.signature) > 1
-    if not (is_dropped and order.has_rounds):
-        return False
-    # A round with several models has several orders, and the peers can only drop it as a whole.
-    return not order.model or set(state.plan.active(order.first)) <= {VACANT, *order.tasks}
+    return is_dropped and order.has_rounds and order.has_whole_rounds(state.plan)
 
 
 def first_calls(spec: RunSpec, order: Order, answers: Answers, roster: Roster) -> dict[str, bool]:

@@ -16,6 +16,7 @@ from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from msgspec.structs import replace
 
 from flwr_gossip.server_free.messages import MeanParts, MeanTeam
+from flwr_gossip.server_free.plans import VACANT, Plan
 from flwr_gossip.server_free.sections.early_cutoff import EarlyCutoff
 from flwr_gossip.server_free.sections.model_orders import ModelOrder
 
@@ -124,6 +125,10 @@ class SegmentOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     def has_rounds(self) -> bool:
         """True if the nodes train."""
         return self.first <= self.last
+
+    def has_whole_rounds(self, plan: Plan) -> bool:
+        """Return False for a part of a round with several models, which peers cannot drop alone."""
+        return not self.model or set(plan.active(self.first)) <= {VACANT, *self.tasks}
 
     @property
     def all_sit_out(self) -> bool:

@@ -22,6 +22,7 @@ from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.strategies.loop import splits
+from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.nodes import roster
 from flwr_gossip.strategies.nodes.roster import Roster
 from support.apps import by_flower, to_vector
@@ -305,14 +306,14 @@ def test_a_run_that_is_stopped_in_the_wait_continues_to_the_unbroken_model(falli
 
 @pytest.mark.parametrize("name", ["masked", "ordered"])
 def test_a_resume_would_take_the_mean_of_a_repeated_sum(name, falling_apart, tmp_path, monkeypatch):
-    def note(splits: Any, order: Any, *rest: Any) -> Any:
-        run_no, answers = splits.run.spec.run_no, outlast(splits, order, *rest)
-        if splits.run.spec.run_no > run_no:
+    def note(run: Any, *arguments: Any) -> Any:
+        run_no, answers = run.spec.run_no, outlast(run, *arguments)
+        if run.spec.run_no > run_no:
             journals.append((tmp_path / "saved" / "run.jsonl").read_text())
         return answers
 
-    journals, outlast = [], splits.Splits.outlast
-    monkeypatch.setattr(splits.Splits, "outlast", note)
+    journals, outlast = [], TrainingRun._outlast_splits
+    monkeypatch.setattr(TrainingRun, "_outlast_splits", note)
     make = partial(STRATEGIES[name], checkpoint=tmp_path / "saved")
     trial = falling_apart(make, 3, *alone_with_server(3), rounds=FEW_ROUNDS)
     trial.heal_in_pause()

@@ -16,7 +16,6 @@ from flwr_gossip.server_free.reachability import Probed, Unreachable
 from flwr_gossip.strategies.loop.accounting import warn_of_large_records
 from flwr_gossip.strategies.loop.minimum import Minimum
 from flwr_gossip.strategies.loop.preparation import connect, readmit
-from flwr_gossip.strategies.loop.splits import Splits
 from flwr_gossip.strategies.nodes.arrivals import RosterChange
 from flwr_gossip.strategies.nodes.initial_broadcast import InitialBroadcast
 from flwr_gossip.strategies.nodes.interims import Interims
@@ -204,7 +203,7 @@ def test_no_segment_is_prepared_without_nodes(nodes, step):
     plan, run = request_to(0).run.plan, Mock(roster=nodes.roster)
     run.state, run.roster.connections = Mock(plan=plan, last=1), Mock()
     run.planner.first_averagers.return_value = set(range(NODES))
-    run.splits = Splits(run)
+    run.splits.leave_out_still_apart.return_value = set()
     run.planner.arrivals.poll.return_value = RosterChange(plan, set(range(NODES)), [], set())
     nodes.roster.remove(range(NODES))
     with pytest.raises(NoNodesLeft):
