@@ -122,7 +122,8 @@ class AwaitedModel:
         if context.relays:  # no node will still be starting when the marker is used
             context = replace(context, relays=replace(context.relays, starting=()))
         fields = asdict(replace(self, context=context))
-        for name in ("kept_round", "first_run_no", "void", "dropped_order"):  # only for training
+        only_for_training = ("kept_round", "first_run_no", "void", "dropped_order", "may_repeat")
+        for name in only_for_training:
             del fields["context"][name]
         text = to_json({"format": AWAITED_MODEL.number, **fields})
         write_atomic(awaited_path(folder, context.training, context.node), [text])

@@ -326,20 +326,22 @@ class DiagnoseReply(_message.Message):
     def __init__(self, reason: _Optional[str] = ...) -> None: ...
 
 class AttachRequest(_message.Message):
-    __slots__ = ("failure", "open", "node", "first", "last", "readers")
+    __slots__ = ("failure", "open", "node", "first", "last", "readers", "may_repeat")
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     OPEN_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
     FIRST_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
     READERS_FIELD_NUMBER: _ClassVar[int]
+    MAY_REPEAT_FIELD_NUMBER: _ClassVar[int]
     failure: str
     open: OpenRequest
     node: int
     first: int
     last: int
     readers: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, failure: _Optional[str] = ..., open: _Optional[_Union[OpenRequest, _Mapping]] = ..., node: _Optional[int] = ..., first: _Optional[int] = ..., last: _Optional[int] = ..., readers: _Optional[_Iterable[int]] = ...) -> None: ...
+    may_repeat: bool
+    def __init__(self, failure: _Optional[str] = ..., open: _Optional[_Union[OpenRequest, _Mapping]] = ..., node: _Optional[int] = ..., first: _Optional[int] = ..., last: _Optional[int] = ..., readers: _Optional[_Iterable[int]] = ..., may_repeat: bool = ...) -> None: ...
 
 class Attached(_message.Message):
     __slots__ = ("attachment", "peer", "max_bytes", "known_missing", "gateway")

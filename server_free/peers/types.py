@@ -240,6 +240,8 @@ class RunContext:
     readers : frozenset[int] (default: none)
         The nodes that read this node's models of the round before ``first``, itself included. If
         they are given, the peer can drop these models before the segment ends.
+    may_repeat : bool (default: False)
+        True if the segment may begin again from those models, so that the peer has to keep them.
     """
 
     training: str
@@ -262,6 +264,7 @@ class RunContext:
     members: Membership = NO_MEMBERS
     relays: RelayAccess | None = None
     readers: frozenset[int] = frozenset()
+    may_repeat: bool = False
     kept_round: int = 0
     first_run_no: int = -1
     void: Mapping[int, int] = field(default_factory=dict, hash=False)

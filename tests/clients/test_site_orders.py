@@ -197,10 +197,9 @@ def test_other_nodes_may_send_little_more_than_a_model():
 
 
 def test_an_order_that_may_be_repeated_keeps_the_models_before_it():
-    assert context_of(segment()).readers
-    assert not context_of(
-        segment(run=structs.replace(RUN, layout=ArrayLayout(attempt="a")))
-    ).readers
+    assert not context_of(segment()).may_repeat
+    repeatable = context_of(segment(run=structs.replace(RUN, layout=ArrayLayout(attempt="a"))))
+    assert repeatable.may_repeat and repeatable.readers
 
 
 def test_a_repeated_order_gets_the_earlier_state_but_not_the_earlier_privacy_count():

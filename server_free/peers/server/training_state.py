@@ -438,18 +438,15 @@ class TrainingState:
             if retry_s > 0.0:
                 entry.retry_until[reader] = time.monotonic() + retry_s
 
-    def release(self, node: int, round: int, readers: Collection[int]) -> list[ModelId]:
+    def release(self, node: int, round: int, readers: Collection[int]) -> None:
         """Keep ``node``'s models of ``round``, the end of a segment, only for these ``readers``.
 
         The next segment names the readers, and the models then lose ``keep``, unless several nodes
-        share this peer. Mixed models, means and the kept sums of an all-reduce are needed only
-        between two segments, so they are dropped; returns their ids. An average from which the
-        segment starts was not published with ``keep``, and stays for its reader.
+        share this peer.
         """
         # On a shared peer, faster nodes' rounds would evict the models before their own node has
         # read them.
         is_shared = any(state.newest for other, state in self._nodes.items() if other != node)
-        obsolete = {id for id in self.ids() if self._is_obsolete(id, round)}
         for id, entry in self._rounds.get(round, {}).items():
             # If the strategy discards the next round, the nodes again need the models to which the
             # ServerApp's orders refer.
@@ -457,7 +454,16 @@ class TrainingState:
             if id.node == node and entry.keep and not (is_shared or is_server_directed):
                 entry.keep = False
                 entry.readers = set(readers) - {node}
-        return self.drop(lambda id: id.node == node and id.round <= round and id in obsolete)
+
+    def drop_obsolete(self, node: int, last: int) -> list[ModelId]:
+        """Drop what ``node`` needed only until the segment after ``last`` began; return the ids.
+
+        These are mixed models, means and the kept sums of an all-reduce. An average from which the
+        segment starts was not published with ``keep``, and stays for its reader.
+        """
+        return self.drop(
+            lambda id: id.node == node and id.round <= last and self._is_obsolete(id, last)
+        )
 
     def _is_obsolete(self, id: ModelId, last: int) -> bool:
         """Return whether a model has served its purpose when the segment after ``last`` begins."""
