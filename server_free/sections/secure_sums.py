@@ -6,6 +6,7 @@ their mean is revealed. The add-on ``secure`` implements the protocol.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated, Literal
 
 import msgspec
@@ -103,8 +104,12 @@ class Masks(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_simulated: bool = False
     """True if the nodes share one peer, and so add up the same integers without masks."""
     repeated: RepeatedSums | None = None
-    needs_all: bool = False
-    """True if the order is repeated after a split network has cost its sum."""
+    earlier_members: frozenset[int] | None = None
+    """The nodes that had a term in this order, before a split network made the run repeat it."""
+
+    def bound_to(self, nodes: Iterable[int]) -> frozenset[int] | None:
+        """Return those of a sum's ``nodes`` with which alone it may open; None if any will do."""
+        return None if self.earlier_members is None else self.earlier_members.intersection(nodes)
 
 
 class Unsummed(msgspec.Struct, frozen=True):

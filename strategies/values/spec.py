@@ -95,6 +95,8 @@ class RunSpec:
     """The last round after ``resumed`` whose models the peers keep from the earlier run, or 0."""
     dropped_order: int = 0
     """The number of an order that is being repeated after a split network."""
+    earlier_members: frozenset[int] | None = None
+    """The nodes that had a model to add in the first attempt at that order."""
     repeated_sums: RepeatedSums | None = None
     """Set if the run repeats masked sums that sites could read before its resume."""
     run_no: int = 0
@@ -215,7 +217,7 @@ class RunSpec:
             update_bits=update_bits,
             is_simulated=is_simulated,
             repeated=self.repeated_sums,
-            needs_all=bool(self.dropped_order),
+            earlier_members=self.earlier_members,
         )
 
     def reshaped(self, reshaped: Reshaped) -> RunSpec:

@@ -198,7 +198,7 @@ class TrainingState:
     # Node -> the round of the all-reduce part that it last published or requested here.
     _part_rounds: dict[int, int] = field(default_factory=dict)
     _trained_round: int = 0  # the newest round in which a node has kept a model for a masked sum
-    _unsealed: ModelId | None = None  # the mean that has last replaced its sealed sum
+    repeat_round: int = 0  # the running segment may begin again from the models of this round
     _only_reading: dict[int, int] = field(default_factory=dict)  # attachment -> node, no segment
 
     def rekey(self, key: bytes, resumed: int, run_no: int, kept_round: int = 0) -> list[ModelId]:
@@ -246,7 +246,7 @@ class TrainingState:
         """Drop the averages of a repeated order, which may lack models; return their ids."""
 
         def is_of_order(id: ModelId) -> bool:
-            return 0 < order_no <= self._rounds[id.round][id].order_no and id != self._unsealed
+            return 0 < order_no <= self._rounds[id.round][id].order_no
 
         return self.drop(lambda id: id.kind in _AVERAGES and is_of_order(id))
 
@@ -438,15 +438,18 @@ class TrainingState:
             if retry_s > 0.0:
                 entry.retry_until[reader] = time.monotonic() + retry_s
 
-    def release(self, node: int, round: int, readers: Collection[int]) -> None:
+    def release(self, node: int, round: int, readers: Collection[int]) -> list[ModelId]:
         """Keep ``node``'s models of ``round``, the end of a segment, only for these ``readers``.
 
         The next segment names the readers, and the models then lose ``keep``, unless several nodes
-        share this peer.
+        share this peer. Mixed models, means and the kept sums of an all-reduce are needed only
+        between two segments, so they are dropped; returns their ids. An average from which the
+        segment starts was not published with ``keep``, and stays for its reader.
         """
         # On a shared peer, faster nodes' rounds would evict the models before their own node has
         # read them.
         is_shared = any(state.newest for other, state in self._nodes.items() if other != node)
+        obsolete = {id for id in self.ids() if self._is_obsolete(id, round)}
         for id, entry in self._rounds.get(round, {}).items():
             # If the strategy discards the next round, the nodes again need the models to which the
             # ServerApp's orders refer.
@@ -454,16 +457,7 @@ class TrainingState:
             if id.node == node and entry.keep and not (is_shared or is_server_directed):
                 entry.keep = False
                 entry.readers = set(readers) - {node}
-
-    def drop_obsolete(self, node: int, last: int) -> list[ModelId]:
-        """Drop what ``node`` needed only until the segment after ``last`` began; return the ids.
-
-        These are mixed models, means and the kept sums of an all-reduce. An average from which the
-        segment starts was not published with ``keep``, and stays for its reader.
-        """
-        return self.drop(
-            lambda id: id.node == node and id.round <= last and self._is_obsolete(id, last)
-        )
+        return self.drop(lambda id: id.node == node and id.round <= round and id in obsolete)
 
     def _is_obsolete(self, id: ModelId, last: int) -> bool:
         """Return whether a model has served its purpose when the segment after ``last`` begins."""
@@ -486,13 +480,16 @@ class TrainingState:
         for id in ids:
             entry = self._rounds.get(id.round, {}).get(id)
             if entry is not None and id.kind == Kind.SEALED:
-                self._unsealed = new
+                # A repeated order could not open this sum again, so it must keep the mean.
+                for other, opened in self._rounds[id.round].items():
+                    if (other.node, other.kind) == (id.node, Kind.ORDERED):
+                        opened.order_no = 0
                 self._discard(id)
                 dropped.append(id)
             if entry is None or id.kind not in (Kind.PART, Kind.AVERAGE, Kind.MASKED):
                 continue
             if id.kind == Kind.PART:
-                is_needed = entry.keep or id.round == self.checkpoint
+                is_needed = entry.keep or id.round in (self.checkpoint, self.repeat_round)
             else:
                 is_needed = bool(entry.readers)
             if is_needed:
@@ -557,7 +554,7 @@ class TrainingState:
         ordered = [t for t, ids in self._rounds.items() if any(i.kind == Kind.ORDERED for i in ids)]
         # Newest first: they are the likeliest to be asked for.
         for round in sorted({*old_rounds, *early_rounds}, reverse=True):
-            if round in (0, self.checkpoint):
+            if round in (0, self.checkpoint, self.repeat_round):
                 continue
             has_expired = sum(newer > round for newer in ordered) >= KEPT_ROUNDS
             for id, entry in list(self._rounds.get(round, {}).items()):

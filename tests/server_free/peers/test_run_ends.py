@@ -112,9 +112,9 @@ def test_a_repeated_order_drops_no_mean_that_it_could_not_compute_again(origin):
     sealed, mean = ModelId(1, 0, 0, Kind.SEALED), ModelId(1, 0, 0, Kind.ORDERED)
     box = filled(sealed)
     box.open("t", KEY, members=Membership(9, ("a",)))
-    if origin == "a sealed sum":
-        box.free("t", [sealed], mean)
     box.put("t", mean, MODEL, [1])
+    if origin == "a sealed sum":  # a client drops it only once the mean is stored
+        box.free("t", [sealed], ModelId(1, 0, 0, Kind.MASKED))
     if origin == "an earlier run":
         box.open("t", b"m" * len(KEY), resumed=1, run_no=1)
     box.open("t", b"n" * len(KEY), resumed=1, run_no=2, dropped_order=2)

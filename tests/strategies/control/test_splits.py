@@ -47,6 +47,13 @@ class Ordering(FedAvg):
         return super().aggregate_train(*arguments)
 
 
+class Read(Gossip):
+    """The ServerApp reads its means, so an order begins with the average that was stored."""
+
+    def start(self, *arguments: Any, **options: Any) -> Any:
+        return super().start(*arguments, **options, evaluate_fn=lambda round, arrays: None)
+
+
 def ordered(**options: Any) -> Any:
     return serverless(
         Ordering(fraction_evaluate=0.0, min_train_nodes=1, min_available_nodes=1),
@@ -148,6 +155,7 @@ STRATEGIES = {
     "sparse": gossip("one-peer-exponential"),
     "in parts": gossip("complete", rounds_per_message=2),
     "evaluated": gossip("complete", fraction_evaluate=1.0, evaluate_every=CUT),
+    "after an evaluation": lambda **options: Read("complete", evaluate_every=2, **QUICK, **options),
     "momentum": gossip("ring", momentum=0.9, rounds_per_message=2),
     "secure": gossip("complete", secure=True),
     "teleportation": lambda **options: Teleportation(3, "complete", seed=1, **QUICK, **options),
@@ -319,6 +327,22 @@ def test_a_resume_would_take_the_mean_of_a_repeated_sum(name, falling_apart, tmp
     trial.heal_in_pause()
     trial.result()
     assert journals and not any('"abandoned"' in journal for journal in journals)
+
+
+@pytest.mark.parametrize("fails_at_first", [False, True])
+def test_a_repeated_sum_has_the_members_of_the_first_one(fails_at_first, falling_apart):
+    def fail(node: int, round: int) -> None:
+        if (node, round) == (3, CUT):
+            attempts.append(round)
+            if fails_at_first or len(attempts) > 1:
+                raise RuntimeError("out of memory")
+
+    attempts: list[int] = []
+    trial = falling_apart(masked, 4, *alone_with_server(4), rounds=FEW_ROUNDS, before_train=fail)
+    trial.heal_in_pause()
+    lacking = {one.holder for one in trial.result().missing_models if one.round == CUT}
+    assert len(attempts) == 2
+    assert lacking == ({3} if fails_at_first else {0, 1, 2, 3})
 
 
 def test_a_site_whose_peer_dies_costs_no_repetition(falling_apart: Any) -> None:

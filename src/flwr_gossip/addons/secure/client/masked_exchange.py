@@ -83,15 +83,16 @@ class MaskedGroup:
         return Pooled(mean.model, training, tuple(absent), tuple(failed))
 
     def _bound_to(self, round: int, roll: Mapping[int, Lack]) -> frozenset[int] | None:
-        """Return the members that the sum must have, if an earlier run has summed this round."""
+        """Return the members that the sum must have, if this round has been summed before."""
         masks = self.means.options.masks
+        untrained = {node for node, lack in roll.items() if lack == Lack.UNTRAINED}
         if not (masks and masks.repeated and round <= masks.repeated.last):
-            return None
+            return masks.bound_to(holders(self.plan, round).keys() - untrained) if masks else None
         if masks.repeated.had_gaps:
             return frozenset({STRANGER})
         live = self.plan.live_in(round) or range(self.plan.num_nodes)
         members = holders(self.plan, round).keys() | masks.repeated.nodes.difference(live)
-        return frozenset(node for node in members if roll.get(node) != Lack.UNTRAINED)
+        return frozenset(members - untrained)
 
     def _stored_mean(self, id: ModelId, training: TrainingOutcome) -> Pooled:
         """Return the mean that this node has published earlier, which may be the only copy."""

@@ -89,8 +89,6 @@ class MaskedMeans:
         """
         label = digest(round, term.lengths(self.options.roles), seal)
         planned = frozenset(nodes)
-        if bound_to is None and self.options.masks and self.options.masks.needs_all:
-            bound_to = planned.difference(self.peer_client.context.known)
         params = replace(SumParams.of_mean(planned), label=label, seal=seal, bound_to=bound_to)
         transport = replace(self._transport(round, Purpose.UPDATE), given_up=self.given_up)
         if send_part:

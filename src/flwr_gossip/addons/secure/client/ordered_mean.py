@@ -103,7 +103,9 @@ class OrderedMean(Averaging):
         term = Term.of(trained, start, weight, order.model.summed(signature))
         nodes = set(order.averagers) - {VACANT}
         send_part = self.send_part if order.seal and order.change_from in nodes else None
-        mean = self.means.mean(round, nodes, term, bytes.fromhex(order.seal), send_part)
+        masks = self.means.options.masks
+        bound_to = masks.bound_to(nodes) if masks else None
+        mean = self.means.mean(round, nodes, term, bytes.fromhex(order.seal), send_part, bound_to)
         added = frozenset() if isinstance(mean, Skipped) else mean.members
         missing = self._missing(slot, added, mean)
         if isinstance(mean, Mean) and mean.sealed:
