@@ -318,9 +318,11 @@ class Stop:
             if self._is_asked:
                 self._publish("")
         waited_s = now - self._noticed_at
-        if waited_s >= _PATIENCE_S and not self.is_starting:
-            # A step of a replay takes long only if the project's code runs in it.
-            awaited = _REPLAY if now < self._replayed_at + _PATIENCE_S else self._awaited
+        # A step of a replay takes long only if the project's code runs in it.
+        awaited = _REPLAY if now < self._replayed_at + _PATIENCE_S else self._awaited
+        # This package's own steps look like that code, but are short.
+        is_brief = awaited is OWN_CODE and now < self._awaited_since + _PATIENCE_S
+        if waited_s >= _PATIENCE_S and not (self.is_starting or is_brief):
             if self._is_asked and awaited != self._published:
                 self._publish(awaited)
             if waited_s >= self._report_after_s:

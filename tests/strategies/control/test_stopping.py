@@ -458,6 +458,16 @@ def test_a_lost_run_waits_for_a_long_local_update(scene: Scene, monkeypatch, cap
     assert not scene.state.has_freed_sites
 
 
+@pytest.mark.parametrize(("step_s", "is_blamed"), [(1.0, False), (5.0, True)])
+def test_a_slow_stop_blames_the_project_only_for_a_long_step(step_s, is_blamed, caplog):
+    stop = stopping.Stop()
+    stop.is_starting = False
+    stop._follow_stop(time.monotonic() - 10.0)
+    stop.end_step()
+    stop._follow_stop(time.monotonic() + step_s)
+    assert (OWN_CODE in caplog.text) == is_blamed
+
+
 @pytest.mark.parametrize("scene", [COMMAND], indirect=True)
 def test_the_command_says_whom_the_run_waits_for(scene: Scene, monkeypatch, capsys) -> None:
     def evaluate(round: int, model: Any) -> None:
