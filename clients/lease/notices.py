@@ -16,15 +16,16 @@ def notices_of(metadata: Metadata) -> Notices | None:
     """Return the callbacks for a message. Only a lease brings news during an order."""
     if not has_lease(metadata):
         return None
-    return Notices(lambda: _absences(metadata).unheard, lambda: _poll_failed(metadata))
+    return Notices(lambda: absences_of(metadata).unheard, lambda: _poll_failed(metadata))
 
 
 def _poll_failed(metadata: Metadata) -> frozenset[int]:
     check_still_awaited(metadata)  # every wait for another node polls this
-    return _absences(metadata).failed
+    return absences_of(metadata).failed
 
 
-def _absences(metadata: Metadata) -> Absences:
+def absences_of(metadata: Metadata) -> Absences:
+    """Return the latest notice about a message."""
     notices = received_notices(metadata)
     return msgspec.json.decode(notices[-1], type=Absences) if notices else Absences()
 

@@ -37,6 +37,8 @@ class Absences(msgspec.Struct, frozen=True):
     """The nodes that the ServerApp currently hears nothing from, although it hears most others."""
     failed: frozenset[int] = frozenset()
     """The nodes that have failed in this order, so that no new client of theirs will begin it."""
+    is_spoiled: bool = False
+    """True if a node has done without the others during an outage, so the order is repeated."""
 
 
 class LeaseRequest(Payload, frozen=True, kw_only=True):

@@ -214,6 +214,14 @@ def without_nodes(answers: Answers, nodes: Set[int]) -> Answers:
     )
 
 
+def can_drop(plan: Plan, order: Order, records: UserRecords) -> bool:
+    """Return whether the peers can drop an order's work, and no straggler is still at it."""
+    is_part = (
+        isinstance(order, SegmentOrder) and order.has_rounds and not order.has_whole_rounds(plan)
+    )
+    return not (is_part or records.early_cutoff)
+
+
 def can_repeat(
     spec: RunSpec, plan: Plan, order: Order, records: UserRecords, answers: Answers, has_all: bool
 ) -> bool:
@@ -222,15 +230,13 @@ def can_repeat(
     A masked sum stays if any node has its result. Else it is repeated only if the run still
     ``has_all`` the nodes with which the order began.
     """
-    if records.early_cutoff:  # stragglers are still at work
-        return False
-    training = order if isinstance(order, SegmentOrder) and order.has_rounds else None
-    if training and not training.has_whole_rounds(plan):
+    if not can_drop(plan, order, records):
         return False
     reports = [reported.report for reported in answers.reports.values()]
     if spec.is_masked and order.model and order.model.averagers:
         included = order.model.model.included_slots
         return has_all and all(included <= set(report.mixings.lacking) for report in reports)
-    if training and (spec.settings.secure or (spec.is_masked and not order.model)):
+    has_rounds = isinstance(order, SegmentOrder) and order.has_rounds
+    if has_rounds and (spec.settings.secure or (spec.is_masked and not order.model)):
         return has_all and not any(r.rounds and not r.trainings.unpublished for r in reports)
     return True

@@ -28,6 +28,8 @@ class AbsenceNotices:
     leases: Leases
     has_turns: bool
     """True if the plan has idle nodes that take turns, and the run is not server-directed."""
+    is_repeatable: bool = False
+    """True if the peers could drop the order."""
     _sent: Absences = field(default_factory=Absences)
     _due_at: float = 0.0
 
@@ -42,8 +44,11 @@ class AbsenceNotices:
             quiet = set(map(roster.node_of, control.detector.quiet(max(QUIET_S, silence_s))))
             if not (self.has_turns and 2 * len(quiet) < len(roster.live | failed)):
                 quiet = set()
+            # Nodes that get the order only after the outage would be a majority of their own.
+            is_apart = self.is_repeatable and underway.has_silent_peers and control.detector.outage
+            is_spoiled = self._sent.is_spoiled or bool(is_apart)
             # A node that is cut off trains on, and its models must not count if it comes back.
-            notice = Absences(frozenset(quiet | (failed & roster.cut_off)), failed)
+            notice = Absences(frozenset(quiet | (failed & roster.cut_off)), failed, is_spoiled)
             if notice != self._sent:
                 self._sent = notice
                 control.tell((roster.members[n].node_id for n in underway.awaited), notice)

@@ -125,6 +125,7 @@ class Control:
         self._num_rounds = 0  # the rounds begun under the current leases
         self._open: dict[str, float] = {}  # unanswered message's id -> expiry time
         self._for_flower: list[PackedMessage] = []
+        self._notices: dict[int, Absences] = {}  # node -> the notice about its latest message
 
     def set_time(self, now: float) -> None:
         """Begin a step. The time is in seconds, and never goes back."""
@@ -223,6 +224,7 @@ class Control:
     def send(self, message: PackedMessage) -> None:
         """Send a message for which :meth:`accept` was true."""
         self._open[message.id] = message.expires_at
+        self._notices.pop(message.node_id, None)
         lease = self._leases.get(message.node_id)
         if lease is not None:
             lease.waiting.append(message)
@@ -237,8 +239,10 @@ class Control:
             self._open.pop(message_id, None)
 
     def tell(self, node_ids: Iterable[int], notice: Absences) -> None:
-        """Send a notice about the message that each of these nodes works on."""
-        self._actions += [Tell(node_id, notice) for node_id in node_ids]
+        """Send a notice about each node's message: now, and after the message if that is queued."""
+        for node_id in node_ids:
+            self._notices[node_id] = notice
+            self._actions.append(Tell(node_id, notice))
 
     def replace_unheard(self, restarted: set[int]) -> None:
         """Stop waiting for the unresponsive nodes among ``restarted``, which have new ids."""
@@ -596,6 +600,8 @@ class Control:
                 lease.waiting.popleft()
             if lease.waiting:
                 self._actions.append(Send(node_id, lease.take_next()))
+                if node_id in self._notices:
+                    self._actions.append(Tell(node_id, self._notices[node_id]))
 
     def _hang_up(self, node_id: int, lease: Lease) -> None:
         self._actions.append(HangUp(node_id))

@@ -13,6 +13,7 @@ from flwr_gossip.addons.secure.client.transport import Transport
 from flwr_gossip.addons.secure.messages import Pass, SumMessage
 from flwr_gossip.addons.secure.protocol import Member
 from flwr_gossip.server_free.errors import NoNodesLeft
+from flwr_gossip.server_free.messages.leases import Absences
 from flwr_gossip.strategies import serverless
 from support.apps import deployed
 
@@ -37,7 +38,7 @@ def test_a_member_that_excludes_others_twice_is_not_left_alone_with_one(hosts):
 
 def test_a_roll_call_takes_one_valid_entry_from_each_node():
     peer_client = SimpleNamespace(context=SimpleNamespace(node=0))
-    means = MaskedMeans(peer_client, None, SimpleNamespace(masks=None), frozenset)
+    means = MaskedMeans(peer_client, None, SimpleNamespace(masks=None), Absences)
     entries = {1: [Lack.FAILED, Lack.NOTHING], 2: [], 3: [len(Lack)], 4: [Lack.UNTRAINED]}
     heard = {n: SumMessage(Pass(), (np.array(entries[n], np.uint32),)) for n in entries}
     with patch.object(Transport, "exchange", return_value=heard):

@@ -24,6 +24,7 @@ from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverle
 from flwr_gossip.strategies.loop import splits
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.nodes import roster
+from flwr_gossip.strategies.nodes.absence_notices import AbsenceNotices
 from flwr_gossip.strategies.nodes.roster import Roster
 from support.apps import by_flower, to_vector
 from support.patience import wait_until
@@ -202,6 +203,35 @@ def test_nor_if_the_links_are_back_before_the_order_ends(falling_apart: Any) -> 
     all_apart, is_healed, make = Barrier(3), Event(), gossip("complete")
     trial = falling_apart(make, 3, *alone_with_server(3), rounds=FEW_ROUNDS, before_train=heal)
     assert_unbroken(trial.result(), make, 3, FEW_ROUNDS)
+
+
+@pytest.mark.parametrize("name", ["masked", "ordered", "sparse"])
+def test_nor_if_only_one_site_gets_the_order_before_the_outage(name: str) -> None:
+    def send(run: TrainingRun, order: Any, *arguments: Any) -> Any:
+        if run.state.last == CUT and not is_cut.is_set():
+            is_cut.set()
+            network.split({0, SERVER})
+        return send_once(run, order, *arguments)
+
+    def heal(notices: AbsenceNotices, underway: Any) -> None:
+        poll(notices, underway)
+        if is_cut.is_set() and 0 not in underway.awaited and notices.leases.is_in_outage:
+            polls.append(time.monotonic())
+            if polls[-1] > polls[0] + 1.0:
+                network.heal()
+
+    is_cut, polls, send_once, poll = Event(), [], TrainingRun.send, AbsenceNotices.poll
+    make = gossip("ring", rounds_per_message=CUT) if name == "sparse" else STRATEGIES[name]
+    random.seed(0)
+    with (
+        deployed_sites(4, own_key=True) as sites,
+        split_network(sites.hosts) as network,
+        patch.object(TrainingRun, "send", send),
+        patch.object(AbsenceNotices, "poll", heal),
+    ):
+        result = sites.start(make(), FEW_ROUNDS)
+    assert polls
+    assert_unbroken(result, make, 4, FEW_ROUNDS)
 
 
 def test_nor_with_idle_nodes(falling_apart: Any) -> None:

@@ -28,6 +28,7 @@ from flwr_gossip.addons.secure.updates import StartModel
 from flwr_gossip.server_free.arrays.checksums import quick_digest
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.messages import ExchangeOptions
+from flwr_gossip.server_free.messages.leases import Absences
 from flwr_gossip.server_free.peers.client.connect import PeerClient
 from flwr_gossip.server_free.peers.types import FetchTimeouts
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
@@ -66,12 +67,12 @@ class Lack(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class MaskedMeans:
-    """The masked means of one node in one order; ``given_up`` asks the ServerApp who is out."""
+    """The masked means of one node in one order; ``absences`` returns the ServerApp's notice."""
 
     peer_client: PeerClient
     timeouts: FetchTimeouts
     options: ExchangeOptions
-    given_up: Callable[[], Set[int]]
+    absences: Callable[[], Absences]
 
     def mean(
         self,
@@ -90,11 +91,13 @@ class MaskedMeans:
         label = digest(round, term.lengths(self.options.roles), seal)
         planned = frozenset(nodes)
         params = replace(SumParams.of_mean(planned), label=label, seal=seal, bound_to=bound_to)
-        transport = replace(self._transport(round, Purpose.UPDATE), given_up=self.given_up)
+        transport = replace(self._transport(round, Purpose.UPDATE), given_up=self._given_up)
         if send_part:
             transport = replace(transport, on_sum=lambda part: send_part(pack_part(part)))
         for survey in range(SURVEYS):  # a further survey if most of the weight has dropped out
-            addend = _Addend(self.peer_client.context.node, term, self.options, round)
+            addend = _Addend(
+                self.peer_client.context.node, term, self.options, round, self.absences
+            )
             end, _, model = masked_mean(addend, params, replace(transport, survey=survey))
             if not addend.remaining:
                 is_whole = isinstance(end, Opened) and params.planned == {*end.group.members}
@@ -125,6 +128,10 @@ class MaskedMeans:
                 roll[node] = Lack(message.body[0][0])
         return roll
 
+    def _given_up(self) -> Set[int]:
+        notice = self.absences()
+        return notice.failed | notice.unheard
+
     def _transport(self, round: int, purpose: Purpose) -> Transport:
         return Transport(self.peer_client, self.timeouts, round, purpose)
 
@@ -137,6 +144,7 @@ class _Addend:
     term: Term
     options: ExchangeOptions
     round: int
+    absences: Callable[[], Absences]
     remaining: frozenset[int] = frozenset()
     """The members that have given the sum up, since their weight is too small for its scale."""
     _base: StartModel = field(init=False)
@@ -192,6 +200,8 @@ class _Addend:
         return SealedSum(header, end.total.body)
 
     def _shortage(self, group: Group) -> str:
+        if self.absences().is_spoiled:  # a sum could not be repeated with the node that it lacks
+            return "an outage has kept a node from taking part"
         try:
             _abouts(group)
         except msgspec.MsgspecError:
