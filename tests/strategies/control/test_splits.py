@@ -359,20 +359,30 @@ def test_a_resume_would_take_the_mean_of_a_repeated_sum(name, falling_apart, tmp
     assert journals and not any('"abandoned"' in journal for journal in journals)
 
 
-@pytest.mark.parametrize("fails_at_first", [False, True])
-def test_a_repeated_sum_has_the_members_of_the_first_one(fails_at_first, falling_apart):
-    def fail(node: int, round: int) -> None:
-        if (node, round) == (3, CUT):
-            attempts.append(round)
-            if fails_at_first or len(attempts) > 1:
+@pytest.mark.parametrize("has_term_at_first", [False, True])
+@pytest.mark.parametrize("lack", ["an error", "no examples"])
+def test_a_repeated_sum_has_the_members_of_the_first_one(lack, has_term_at_first, falling_apart):
+    def spoil(node: int, round: int) -> None:
+        if node != 3:
+            return
+        rounds.append(round)
+        if round == CUT:
+            wait_until(lambda: trials)
+            if lack == "an error" and lacks_term():
                 raise RuntimeError("out of memory")
+            trials[0].sites.examples = lambda node: 0 if node == 3 and lacks_term() else node + 1
 
-    attempts: list[int] = []
-    trial = falling_apart(masked, 4, *alone_with_server(4), rounds=FEW_ROUNDS, before_train=fail)
+    def lacks_term() -> bool:
+        return rounds[-1] == CUT and (rounds.count(CUT) > 1 or not has_term_at_first)
+
+    rounds: list[int] = []
+    trials: list[Trial] = []
+    trial = falling_apart(masked, 4, *alone_with_server(4), rounds=FEW_ROUNDS, before_train=spoil)
+    trials.append(trial)
     trial.heal_in_pause()
     lacking = {one.holder for one in trial.result().missing_models if one.round == CUT}
-    assert len(attempts) == 2
-    assert lacking == ({3} if fails_at_first else {0, 1, 2, 3})
+    assert rounds.count(CUT) == 2
+    assert lacking - {3} == ({0, 1, 2} if has_term_at_first else set())
 
 
 def test_a_site_whose_peer_dies_costs_no_repetition(falling_apart: Any) -> None:

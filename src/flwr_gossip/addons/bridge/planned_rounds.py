@@ -261,6 +261,9 @@ class PlannedRounds(Rounds):
         records = {node: reply for node, reply in records.items() if node in self._forms}
         key = self._strategy.settings.weighted_by_key
         examples = {node: metrics_of(reply).get(key, 1.0) for node, reply in records.items()}
+        summed = self._run.state.result.secure_sums.get(round)
+        if summed and summed.skipped and not any(examples.values()):
+            records = {}  # the strategy could not average the replies that a lost sum has left
         forms = {node: self._forms[node] for node in records}
         mean_of = partial(self._means.mean_of, examples)
         non_finite = {node: r.model.non_finite for node, r in self._strategy.reports.items()}

@@ -85,14 +85,13 @@ class MaskedGroup:
     def _bound_to(self, round: int, roll: Mapping[int, Lack]) -> frozenset[int] | None:
         """Return the members that the sum must have, if this round has been summed before."""
         masks = self.means.options.masks
-        untrained = {node for node, lack in roll.items() if lack == Lack.UNTRAINED}
         if not (masks and masks.repeated and round <= masks.repeated.last):
-            return masks.bound_to(holders(self.plan, round).keys() - untrained) if masks else None
+            return masks.bound_to(holders(self.plan, round)) if masks else None
         if masks.repeated.had_gaps:
             return frozenset({STRANGER})
         live = self.plan.live_in(round) or range(self.plan.num_nodes)
         members = holders(self.plan, round).keys() | masks.repeated.nodes.difference(live)
-        return frozenset(members - untrained)
+        return frozenset(node for node in members if roll.get(node) != Lack.UNTRAINED)
 
     def _stored_mean(self, id: ModelId, training: TrainingOutcome) -> Pooled:
         """Return the mean that this node has published earlier, which may be the only copy."""
