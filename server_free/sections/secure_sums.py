@@ -108,7 +108,7 @@ class Masks(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The nodes that had a term in this order, before a split network made the run repeat it."""
 
     def bound_to(self, nodes: Iterable[int]) -> frozenset[int] | None:
-        """Return those of a sum's ``nodes`` with which alone it may open; None if any will do."""
+        """Return the exact members that a sum of ``nodes`` must have; None if it is no repeat."""
         return None if self.earlier_members is None else self.earlier_members.intersection(nodes)
 
 

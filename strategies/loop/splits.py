@@ -120,7 +120,7 @@ class Splits:
     def _decide(
         self, order: Order, layout: ArrayLayout, answers: Answers, lost: Set[Pair], sent_at: float
     ) -> bool:
-        """Leave out all sides but one; return whether the order is spoiled for that one too."""
+        """Do the work of :meth:`judge`, once the nodes have ``lost`` further connections."""
         live = self.roster.live
         first = self._probe(live, layout)
         healed = {pair for pair in lost - first.failed if live.issuperset(pair)}
