@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from flwr_gossip.server_free.arrays.mixing import BLOCK
+from flwr_gossip.server_free.compression.block_int8 import BLOCK as CODEC_BLOCK
 from flwr_gossip.server_free.compression.half import sixteen_bits
 from flwr_gossip.server_free.support.rng import Words
 
@@ -92,7 +93,8 @@ class Rounded:
     Tiny numbers get further limbs, as in :class:`Limbs`: they may multiply huge features.
     """
 
-    step: float
+    step: float | Floats
+    """One for the array, or without a ``grid`` one for each block of a codec."""
     length: int
     bits: int = WIDE
     from_zero: bool = False
@@ -106,15 +108,16 @@ class Rounded:
         self, new: Array, old: Array, weight: float, out: Array, dither: Callable[[], Words]
     ) -> None:
         """Write the integers of a member that has trained ``old`` into ``new``."""
-        stream = dither()
+        stream, factor = dither(), weight / self.step
         for span, subsets in self._blocks(old.size):
             before = np.zeros_like(old[span]) if self.from_zero else old[span]
             if self.grid:
-                start, rest = self.grid.terms(new[span], before, weight, self.step)
-                rest += (start - before) * (weight / self.step)
+                step = float(self.step)
+                start, rest = self.grid.terms(new[span], before, weight, step)
+                rest += (start - before) * (weight / step)
             else:
                 rest = np.subtract(new[span], before, dtype=np.float64)
-                rest *= weight / self.step
+                rest *= for_each_number(factor, span, rest.size)
             for subset in (*subsets[1:], _NONE):
                 limb = sixteen_bits(stream, rest.size) * 2.0**-16
                 limb += rest
@@ -124,10 +127,11 @@ class Rounded:
 
     def decode(self, total: Array, old: Array, weight: float) -> Iterator[tuple[slice, Floats]]:
         """Yield half of the mean, from the sums of the integers and of the weights."""
+        factor = self.step / weight / 2
         for span, subsets in self._blocks(old.size):
             limbs, total = _split(total, old[span].size, subsets)
             half = _joined(limbs, subsets, 0, self.limb_bits)
-            half *= self.step / weight / 2
+            half *= for_each_number(factor, span, half.size)
             if not self.from_zero:
                 half += np.multiply(old[span], 0.5, dtype=np.float64)
             yield span, half
@@ -258,6 +262,14 @@ class Limbs:
 def spans(size: int) -> list[slice]:
     """Return the blocks of an array, each of which fits into the processor's cache."""
     return [slice(start, start + BLOCK) for start in range(0, size, BLOCK)]
+
+
+def for_each_number(values: float | Floats, span: slice, size: int) -> float | Floats:
+    """Return the values for the ``size`` numbers of a span, given one or one for each block."""
+    if isinstance(values, float):
+        return values
+    in_span = values[span.start // CODEC_BLOCK : span.stop // CODEC_BLOCK]
+    return np.repeat(in_span, CODEC_BLOCK)[:size]
 
 
 def finite(numbers: Array) -> Array:

@@ -9,7 +9,6 @@ module, so they get the same numbers.
 from __future__ import annotations
 
 import math
-import operator
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -25,7 +24,7 @@ from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.sections.secure_sums import MOST_WITHHELD, Secure, SumReport
 from flwr_gossip.server_free.support.logs import format_count, node_list, sanitize
 
-from .masks import Body
+from .masks import Body, Vector, added_up
 from .metrics import MetricLayout, MetricSum, Reply
 from .noise import multipliers
 from .protocol import Group, SumParams
@@ -207,6 +206,15 @@ def update_bits_of(options: ExchangeOptions) -> int:
     return section.update_bits if section else 0
 
 
+def survey_of(base: StartModel, trained: Model, weight: float, options: ExchangeOptions) -> Vector:
+    """Return a member's input to the survey; raises ``ModelError`` if it has diverged.
+
+    With ``secure``, it has no bounds of blocks: a coordinator could single out those of one site.
+    """
+    terms = trained, weight, update_bits_of(options), options.roles
+    return Vector(base.survey(*terms), () if options.secure else base.block_bounds(*terms))
+
+
 @dataclass(frozen=True, slots=True)
 class Bodies:
     """Encodes the updates of ``round``, which was trained from ``base``, and decodes their sum."""
@@ -219,14 +227,15 @@ class Bodies:
     @staticmethod
     def after_survey(
         base: StartModel,
-        survey: Sequence[int],
+        survey: Vector,
         size: int,
         options: ExchangeOptions,
         round: int,
         is_exact: bool = False,
     ) -> Bodies:
         """Return the encoder for up to ``size`` members; ``survey`` is the sum of their bounds."""
-        scale = base.scale(survey, size, 0 if is_exact else update_bits_of(options), options.roles)
+        update_bits = 0 if is_exact else update_bits_of(options)
+        scale = base.scale(survey.head, size, update_bits, options.roles, survey.body)
         return Bodies(base, scale, options.seed, round)
 
     def body(self, node: int, trained: Model, weight: float) -> Body:
@@ -250,12 +259,11 @@ def open_mean(
     ``members`` returns each node with its model and its weight. It is called twice, so that it can
     read large models one at a time. Raises ``ModelError`` if a model has diverged.
     """
-    codec = update_bits_of(options), options.roles
-    survey = base.survey(base.model, 0.0, *codec)
-    weights = []
+    surveys, weights = [], []
     for _, trained, weight in members():
-        survey = tuple(map(operator.add, survey, base.survey(trained, weight, *codec)))
+        surveys = [added_up([*surveys, survey_of(base, trained, weight, options)])]
         weights.append(weight)
+    (survey,) = surveys
     bodies = Bodies.after_survey(base, survey, size, options, round)
     total = bodies.body(0, base.model, 0.0)
     for node, trained, weight in members():

@@ -27,6 +27,7 @@ from flwr_gossip.server_free.errors import WireError, one_line
 from flwr_gossip.server_free.sections.secure_sums import MOST_MEMBERS
 from flwr_gossip.server_free.support.logs import node_list
 
+from . import block_bounds
 from .keys import sealed_mask
 from .masks import Body, Vector, head_from, masked
 from .messages import SecretByNode
@@ -54,6 +55,8 @@ class Header(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     """The new lengths of the vectors that have grown in the training, which start from zeros."""
     is_exact: bool = False
     """True if the members have ignored the run's codec, as after a dropout."""
+    bounds: bytes = b""
+    """The body of the survey, if it has one."""
 
 
 class _Packed(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -91,7 +94,8 @@ class SealedSum(NamedTuple):
             start = {**start, **grown}
             base = StartModel(start) if header.is_common else StartModel.unknown(start)
             bits = 0 if header.is_exact else update_bits
-            scale = base.scale(head_from(header.survey), header.size, bits, roles)
+            bounds = (np.frombuffer(header.bounds, block_bounds.DTYPE),)
+            scale = base.scale(head_from(header.survey), header.size, bits, roles, bounds)
             return base.mean(total, header.weight, scale)
         except _UNREADABLE as error:
             raise WireError(f"it cannot be read: {one_line(error):.200}") from error

@@ -59,7 +59,8 @@ class SumSizes:
         if self.secure and self.secure.noise:  # frozen and tied arrays get noise too
             return NoisyBodies(self._base, self.secure.noise, max(2, size)).scale.nbytes
         if size not in self._array_bytes:
-            self._array_bytes[size] = self._base.usual_bytes(size, self.update_bits, self.roles)
+            codec = self.update_bits, self.roles
+            self._array_bytes[size] = self._base.usual_bytes(size, *codec, self._bounds_bytes > 0)
         return sum(n for name, n in self._array_bytes[size].items() if name not in omitted)
 
     def rescaled(self, body_bytes: int, size: int, new_size: int) -> int:
@@ -71,7 +72,7 @@ class SumSizes:
         update = _steps(size, self._about, self._head_words, body_bytes)
         if self.secure and self.secure.noise:
             return update
-        return _steps(size, self._about, self._survey_words, 0) + update
+        return _steps(size, self._about, self._survey_words, self._bounds_bytes) + update
 
     def of_evaluation(self, nodes: Collection[int]) -> MeanSteps:
         """Return the steps of an evaluation's sum, if it has one."""
@@ -97,6 +98,13 @@ class SumSizes:
     @cached_property
     def _survey_words(self) -> int:
         return len(self._base.survey(self.model, 0.0, self.update_bits, self.roles))
+
+    @cached_property
+    def _bounds_bytes(self) -> int:
+        if self.secure:
+            return 0
+        bounds = self._base.block_bounds(self.model, 0.0, self.update_bits, self.roles)
+        return sum(ring.nbytes for ring in bounds)
 
     @cached_property
     def _about(self) -> bytes:

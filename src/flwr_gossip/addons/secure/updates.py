@@ -21,10 +21,11 @@ In float32 and float16, the sum has no more precision than the mean can hold (:c
 With ``update_bits``, the changes of large weights are rounded at random (:class:`.Rounded`), to 8
 or 16 bits: a sum needs log2(g) bits more than its g terms. The survey measures the step of the
 mean. An array gets more bits, or is sent exactly, if the error could exceed 5 % of that step, or
-20 % with int4. An array has a single scale, where the codec has one for each block. So it also gets
-more bits if its largest changes would leave a typical block coarser than int4 does. The randomness
-comes from the seed, as it hides nothing. Replies that are far smaller than their difference to the
-start, such as gradients, are rounded directly.
+20 % with int4. Under the default masks, int4 has a scale for each block (:mod:`.block_bounds`).
+Otherwise an array has a single one, and also gets more bits if its largest changes would leave a
+typical block coarser than int4 does. The randomness comes from the seed, as it hides nothing.
+Replies that are far smaller than their difference to the start, such as gradients, are rounded
+directly.
 
 The measured step holds only with all members, so a sum that loses one is not rounded.
 
@@ -47,7 +48,22 @@ from flwr_gossip.server_free.compression.tapered import MIN_STEPS
 from flwr_gossip.server_free.errors import ModelError
 from flwr_gossip.server_free.support.rng import random_words
 
-from .codings import ALL, WIDE, Array, Blocks, Floats, Grid, Limbs, Rounded, Subset, finite, spans
+from . import block_bounds
+from .block_bounds import BlockBounds
+from .codings import (
+    ALL,
+    WIDE,
+    Array,
+    Blocks,
+    Floats,
+    Grid,
+    Limbs,
+    Rounded,
+    Subset,
+    finite,
+    for_each_number,
+    spans,
+)
 from .masks import Body
 from .survey import (
     SKETCH_WORDS,
@@ -68,6 +84,7 @@ _FAR = 16  # a number 2^16 times the mean change is sent as a difference, lest f
 _SPARE_BITS = 14  # few numbers need more than two limbs, so these can have a margin
 
 _BLOCK_PEAK = 3.6  # the four quarters of ``Counts.spikiness``, less the rounding of the bounds
+_INT4 = 4
 _INT4_LEVELS = 7
 _USUAL_SPIKINESS = 6  # that of normally distributed changes
 
@@ -165,6 +182,23 @@ class StartModel:
                     sketches += sketch_words(new, old, weight, findings)
         return (*words, *sketches, word(weight))
 
+    def block_bounds(self, trained: Model, weight: float, update_bits: int, roles: Roles) -> Body:
+        """Return the body of a member's input to the survey, which only int4 has."""
+        with np.errstate(all="ignore"):
+            arrays = [
+                block_bounds.integers(_numbers(trained[n]), self._flat[n], weight, self._peaks[n])
+                for n in self._in_blocks(update_bits, roles)
+            ]
+        return (np.concatenate(arrays),) if arrays else ()
+
+    def _in_blocks(self, update_bits: int, roles: Roles) -> dict[str, slice]:
+        """Return the arrays with a scale for each block, each with its place in a survey's body."""
+        places, start = {}, 0
+        for name in self._compressed(update_bits, roles) if update_bits == _INT4 else ():
+            places[name] = slice(start, start + block_bounds.num_blocks(self._flat[name].size))
+            start = places[name].stop
+        return places
+
     def _measure(self, name: str, new: Array, weight: float) -> tuple[Findings, bool]:
         """Return the findings for an array's finite numbers, and whether its infinities differ."""
         old, is_mask = self._flat[name], self._peaks[name] == math.inf
@@ -184,8 +218,12 @@ class StartModel:
         """Return whether a training has changed no number."""
         return all(np.array_equal(trained[name], array) for name, array in self.model.items())
 
-    def scale(self, survey: Sequence[int], size: int, update_bits: int, roles: Roles) -> Scale:
-        """Return the scale for the sum of a survey, for up to ``size`` members."""
+    def scale(
+        self, survey: Sequence[int], size: int, update_bits: int, roles: Roles, bounds: Body = ()
+    ) -> Scale:
+        """Return the scale for the head and the body of a survey, for up to ``size`` members."""
+        places = self._in_blocks(update_bits, roles)
+        by_name = {name: ring[place] for ring in bounds for name, place in places.items()}
         found = {
             name: Findings.of(survey[WORDS * index : WORDS * (index + 1)])
             for index, name in enumerate(self.model)
@@ -202,18 +240,23 @@ class StartModel:
             if name in sketched and not findings.counts.infinite:
                 first = WORDS * len(found) + SKETCH_WORDS * sketched[name]
                 sketch = survey[first : first + SKETCH_WORDS]
-                rounded = self._rounded(name, findings, sketch, survey[-1], size, update_bits)
+                rounded = self._rounded(
+                    name, findings, sketch, survey[-1], size, update_bits, by_name.get(name)
+                )
             may_guide = array.size > roles.unguided and roles.of(name, array) != Role.STATISTICS
             codings[name] = rounded or self._limbs(name, findings, survey[-1], size, may_guide)
         return Scale(codings, twins, non_negative)
 
-    def usual_bytes(self, size: int, update_bits: int, roles: Roles) -> dict[str, int]:
+    def usual_bytes(
+        self, size: int, update_bits: int, roles: Roles, has_bounds: bool
+    ) -> dict[str, int]:
         """Return each array's bytes in a body after an ordinary training of ``size`` members."""
         compressed = self._compressed(update_bits, roles)
+        spikiness = 0 if has_bounds else _USUAL_SPIKINESS * size
         sizes = {}
         for name, array in self.model.items():
             if name in compressed:
-                bits = next(_narrow_widths(update_bits, size, _USUAL_SPIKINESS * size), WIDE)
+                bits = next(_narrow_widths(update_bits, size, spikiness), WIDE)
             elif array.dtype.kind not in "fc":
                 bits = 2 * WIDE
             elif array.real.itemsize > 4:
@@ -242,6 +285,7 @@ class StartModel:
         weight_word: int,
         size: int,
         update_bits: int,
+        block_sums: Array | None,
     ) -> Rounded | None:
         """Return the narrowest coding that is precise enough for the codec, if there is one."""
         from_zero = _DIRECT * findings.peak < findings.change
@@ -259,24 +303,37 @@ class StartModel:
         grid_error = grid.error(bound, weight, 0 if from_zero else self._peaks[name])
         # int4 too spends eight bits on changes that are about as large as the weights.
         least_bits = 8 if MIN_STEPS * bound_word > 7 * findings.peak else update_bits
-        for bits in _narrow_widths(least_bits, size, findings.counts.spikiness):
-            levels = 2 ** (bits - 1) - 1 - size
-            step = bound / levels
-            has_grid = limits.bits <= 32 and grid_error > step  # a finer one would hide nothing
-            if has_grid:
-                step = grid.step((bound + min(bound, grid_error)) / levels)
-            # Rounding at random has a variance of a sixth of a squared step.
-            if step * math.sqrt(size * old.size / 6) <= max_error:
-                break
-        else:
-            return None
-        rounded = Rounded(step, old.size, bits, from_zero, grid if has_grid else None)
-        if from_zero:
+        by_block = None
+        if block_sums is not None and not from_zero:
+            by_block = BlockBounds.of(block_sums, self._peaks[name], bound, size)
+
+        def candidates() -> Iterator[tuple[Rounded, float]]:
+            """Yield the codings without further limbs and their errors, the narrowest first."""
+            with_one_scale = set(_narrow_widths(least_bits, size, findings.counts.spikiness))
+            for bits in _narrow_widths(least_bits, size, spikiness=0):
+                levels = 2 ** (bits - 1) - 1 - size
+                if by_block:  # steps as coarse as the grid need none
+                    steps = np.maximum(by_block.bounds / levels, grid_error)
+                    yield Rounded(steps, old.size, bits), by_block.error(steps)
+                if bits not in with_one_scale:
+                    continue
+                step = bound / levels
+                has_grid = limits.bits <= 32 and grid_error > step  # a finer one would hide nothing
+                if has_grid:
+                    step = grid.step((bound + min(bound, grid_error)) / levels)
+                # Rounding at random has a variance of a sixth of a squared step.
+                error = step * math.sqrt(size * old.size / 6)
+                yield Rounded(step, old.size, bits, from_zero, grid if has_grid else None), error
+
+        rounded = next((coding for coding, error in candidates() if error <= max_error), None)
+        if rounded is None or from_zero:
             return rounded
-        limb_bits = bits - 1 - size.bit_length()
-        tiny = np.float64(_MIN_START_STEPS[update_bits] * step / weight)
-        thresholds = [tiny / 2**finer for finer in range(0, _FINER_BITS, limb_bits)]
-        blocks, length = _blocks(old, thresholds, skips_zeros=not findings.counts.grown)
+        limb_bits = rounded.bits - 1 - size.bit_length()
+        tiny = _MIN_START_STEPS[update_bits] * rounded.step / weight
+        if by_block and not isinstance(tiny, float):
+            tiny[by_block.bounds == 0] = 0  # no number of these blocks has changed
+        thresholds = [np.float64(2.0**-finer) for finer in range(0, _FINER_BITS, limb_bits)]
+        blocks, length = _blocks(old, thresholds, not findings.counts.grown, tiny)
         return replace(rounded, length=length, limb_bits=limb_bits, blocks=blocks)
 
     def _limbs(
@@ -386,14 +443,25 @@ def _narrow_widths(update_bits: int, size: int, spikiness: int) -> Iterator[int]
 
 
 def _blocks(
-    old: Array, thresholds: Sequence[np.float64], skips_zeros: bool = False
+    old: Array,
+    thresholds: Sequence[np.float64],
+    skips_zeros: bool = False,
+    unit: float | Floats = 1.0,
 ) -> tuple[Blocks, int]:
-    """Return the blocks of a coding and their length. Each threshold above a number adds a limb."""
+    """Return the blocks of a coding and their length. Each threshold above a number adds a limb.
+
+    The thresholds count in ``unit``, which is one for the array or one for each block of a codec.
+    """
+    is_uniform = isinstance(unit, float)
     with np.errstate(all="ignore"):  # float32 is faster to compare
-        limits = np.nextafter(np.array(thresholds, old.dtype), old.dtype.type(np.inf))
+        limits = np.array(np.multiply(thresholds, unit if is_uniform else 1), old.dtype)
+        limits = np.nextafter(limits, old.dtype.type(np.inf))
     blocks, length = [], 0
     for span in spans(old.size):
         sizes = np.abs(old[span])
+        if not is_uniform:
+            with np.errstate(all="ignore"):
+                sizes = sizes / for_each_number(unit, span, sizes.size)
         subsets: list[Subset] = [ALL]
         length += sizes.size
         for limit in limits:

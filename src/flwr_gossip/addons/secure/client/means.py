@@ -21,7 +21,7 @@ import numpy as np
 
 from flwr_gossip.addons.secure.masks import Vector, head_bytes
 from flwr_gossip.addons.secure.messages import Pass, SumMessage
-from flwr_gossip.addons.secure.pooling import Bodies, update_bits_of
+from flwr_gossip.addons.secure.pooling import Bodies, survey_of
 from flwr_gossip.addons.secure.protocol import Group, Member, Opened, Skipped, SumParams
 from flwr_gossip.addons.secure.sealed_sums import Header, SealedSum, pack_part
 from flwr_gossip.addons.secure.updates import StartModel
@@ -148,7 +148,7 @@ class _Addend:
     remaining: frozenset[int] = frozenset()
     """The members that have given the sum up, since their weight is too small for its scale."""
     _base: StartModel = field(init=False)
-    _survey: tuple[int, ...] = ()
+    _survey: Vector = field(default=Vector(()))
     _weights: dict[int, float] = field(default_factory=dict)  # of the survey's members
     _about: bytes = field(init=False)
 
@@ -159,16 +159,15 @@ class _Addend:
     def member(self, params: SumParams, input_for: Callable[[Group], Vector]) -> Member:
         return Member(self.node, params, True, self._about, input_for, shortage_in=self._shortage)
 
-    def survey(self, group: Group) -> tuple[int, ...]:
+    def survey(self, group: Group) -> Vector:
         abouts = _abouts(group)
         is_common = len({about.base for about in abouts.values()}) == 1
         self._base = self.term.base if is_common else StartModel.unknown(self.term.base.model)
         self._weights = {node: about.weight for node, about in abouts.items()}
-        update_bits, roles = update_bits_of(self.options), self.options.roles
-        return self._base.survey(self.term.model, self.term.weight, update_bits, roles)
+        return survey_of(self._base, self.term.model, self.term.weight, self.options)
 
     def bodies(self, surveyed: Opened, is_exact: bool) -> Bodies:
-        self._survey, size = surveyed.total.head, len(self._weights)
+        self._survey, size = surveyed.total, len(self._weights)
         return Bodies.after_survey(
             self._base, self._survey, size, self.options, self.round, is_exact
         )
@@ -188,7 +187,8 @@ class _Addend:
     def sealed(self, end: Opened) -> SealedSum:
         """Return the result of a sealed sum."""
         header = Header(
-            survey=head_bytes(self._survey),
+            survey=head_bytes(self._survey.head),
+            bounds=b"".join(self._survey.body),
             size=len(self._weights),
             weight=self.total_weight(end),
             head=head_bytes(end.total.head),
@@ -206,7 +206,8 @@ class _Addend:
             _abouts(group)
         except msgspec.MsgspecError:
             return "a member has sent an invalid weight"
-        if self._survey and _HEAVY_LOSS * self._total(group.members) < self._total(self._weights):
+        is_surveyed = bool(self._survey.head)
+        if is_surveyed and _HEAVY_LOSS * self._total(group.members) < self._total(self._weights):
             self.remaining = frozenset(group.members)
             return "the members with most of the weight have dropped out"
         return ""
