@@ -14,6 +14,9 @@ method, Flower's own code takes the step in the ServerApp instead, which costs t
 in each round. So it is in a further ``start`` of the same strategy object, which has got the nodes'
 moments at the end of its first run. With a checkpoint, the nodes always take the step.
 
+If the project reads every round's model, the ServerApp gets the compressed mean and takes the same
+step. After a round that it has not read, or a resume, it lacks the moments and gets whole models.
+
 The ServerApp's model reaches the nodes uncompressed. Its optimizer would mistake a rounding error
 in that model for a part of the next d, and an adaptive step can be much larger than d.
 
@@ -51,11 +54,15 @@ from typing import ClassVar, Self
 
 import numpy as np
 
-from flwr_gossip.server_free.arrays.roles import Array
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.arrays.roles import Array, Roles
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.support.logs import sanitize
 
 from .algorithm import START, Algorithm, State, Vector
+
+Moments = dict[str, Model]
+"""The state of an optimizer: a model for each name in ``Algorithm.own``."""
 
 
 class ServerOptimizer(Algorithm):
@@ -87,6 +94,23 @@ class ServerOptimizer(Algorithm):
             name, given = type(self).__name__, sanitize(repr(list(settings)))
             raise PlanError(f"the settings of {name} must be {list(vars(self))}, got {given}.")
         return type(self)(**settings)
+
+    def first_moments(self, weights: Model) -> Moments:
+        """Return the state before any step."""
+        zeros: Model = {name: np.zeros_like(array) for name, array in weights.items()}
+        return dict.fromkeys(self.own, zeros) | {START: weights}
+
+    def step_model(self, round: int, mean: Model, state: Moments, roles: Roles) -> Moments:
+        """Return the state after the step towards the ``mean`` of all its arrays."""
+        new_state = {key: dict(state[key]) for key in self.own}
+        for name, array in mean.items():
+            if roles.is_unchanged(name, array) and roles.is_unchanged(name, state[START][name]):
+                continue  # a constant
+            wide = np.result_type(array, np.float32)
+            inputs = (np.asarray(a, wide) for a in (array, *(state[key][name] for key in self.own)))
+            for key, stepped in zip(self.own, self.step(round, *inputs), strict=True):
+                new_state[key][name] = np.asarray(stepped, array.dtype)
+        return dict(new_state)
 
     @abstractmethod
     def step(self, round: int, mean: Array, *state: Array) -> tuple[Array, ...]:

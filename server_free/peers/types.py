@@ -18,7 +18,7 @@ from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.reachability import RelayAccess
 from flwr_gossip.server_free.sites.membership import NO_MEMBERS, Membership
 
-WIRE_VERSION = 21
+WIRE_VERSION = 22
 """Version of the protocol between peers; peers with different versions refuse each other."""
 KEY_BYTES = 32
 MAX_TENSORS = 1 << 17

@@ -137,10 +137,10 @@ class ModelOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     change_from: int = -1
     """The node that may send the mean as a delta from the round's start, which the server has.
 
-    Of a sealed sum, it sends the header, and all members send their parts.
+    Of a masked sum, it sends the header, and all members send their parts.
     """
     start_digest: str = ""
-    """For a sealed sum: the digest of that start. If the node has another one, it sends that."""
+    """For a masked sum: the digest of that start. If the node has another one, it sends that."""
     seal: str = ""
     """If set, the averagers store their sum sealed with this public key, in hex, and no model."""
     discarded: tuple[tuple[int, int], ...] = ()

@@ -44,8 +44,8 @@ SITES, DROPPED, VICTIM = 5, 0, 1
 MODES = ("secure", "masked", "dropping")
 
 STEPS = {
-    Purpose.SURVEY: (Step.HELLO, Step.PARTS, Step.ACK, Step.RELEASE),
-    Purpose.UPDATE: (Step.HELLO, Step.PARTS, Step.SUMS, Step.ACK, Step.RELEASE),
+    Purpose.SURVEY: (Step.HELLO, Step.PARTS, Step.RELEASE),
+    Purpose.UPDATE: (Step.PARTS, Step.SUMS, Step.ACK, Step.RELEASE),
 }
 """Those of a sum without faults. A late release follows only a fault."""
 

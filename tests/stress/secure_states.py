@@ -29,7 +29,8 @@ The limits:
 - Any nodes may restart between orders. A restart *within* an order, whose messages mix with those
   from before, is searched for one node. With four members, that search ends after the first
   attempt of the first order, so it is not exhaustive. The searches for progress have no restart.
-- The transport, the ledger's storage and the survey before a sum are not part of the search.
+- The transport and the ledger's storage are not part of the search. A survey is searched on its
+  own, and not together with the sum that follows it.
 """
 
 from __future__ import annotations
@@ -136,12 +137,13 @@ class Privacy:
     """If given, all clients die after these."""
     restart: bool = False
     has_body: bool = True
+    is_survey: bool = False
     has_ledger: bool = True
     kind: type[Member] = Member
 
     def run(self) -> Size:
         """Return the size of the search; raises ``Violation``."""
-        with members_of(self.kind, self.has_body) as members:
+        with members_of(self.kind, self.has_body, self.is_survey) as members:
             orders = _Orders(self, members)
             waiting = [_standard(tuple(map(Site, self.minimums)))[0]]
             seen = set(waiting)
@@ -350,13 +352,14 @@ class Progress:
     size: int
     minimum: int = SMALLEST_GROUP
     has_body: bool = True
+    is_survey: bool = False
     kind: type[Member] = Member
 
     def run(self) -> Size:
         """Return the size of the search; raises ``Violation``."""
         nodes = frozenset(range(self.size))
         num_states = 0
-        with members_of(self.kind, self.has_body) as members:
+        with members_of(self.kind, self.has_body, self.is_survey) as members:
             first = [members.begin(Client(n), nodes, self.minimum, None, True) for n in nodes]
             level = {(tuple(first), frozenset[int]())}
             for place in range(attempts_with(1) * len(Step)):
@@ -402,6 +405,8 @@ SEARCHES = {
     ),
     "progress, four members": Progress(4),
     "progress, four members, a sum without a body": Progress(4, has_body=False),
+    "a survey, privacy, four members": Privacy((3, 3, 3, 3), has_body=False, is_survey=True),
+    "a survey, progress, five members": Progress(5, has_body=False, is_survey=True),
     "progress, five members": Progress(5),
     "progress, six members": Progress(6),
     "default mode, privacy, two members": Privacy((1, 1), one_order=True),

@@ -23,7 +23,7 @@ import numpy as np
 from flwr_gossip.addons.secure import keys as key_derivation
 from flwr_gossip.addons.secure import masks, protocol
 from flwr_gossip.addons.secure.masks import SECRET_BYTES, Vector
-from flwr_gossip.addons.secure.messages import PASS, Ack, Release, SumMessage
+from flwr_gossip.addons.secure.messages import PASS, Ack, Part, Release, SumMessage
 from flwr_gossip.addons.secure.protocol import (
     Group,
     Member,
@@ -137,9 +137,9 @@ class Keys:
 class Members:
     """The numbered ``states`` and ``messages`` of members of one class. Message 0 is a pass."""
 
-    def __init__(self, kind: type[Member], has_body: bool, keys: Keys) -> None:
+    def __init__(self, kind: type[Member], has_body: bool, is_survey: bool, keys: Keys) -> None:
         self._kind, self._keys = kind, keys
-        self._has_body = has_body
+        self._has_body, self._is_survey = has_body, is_survey
         self.states: list[State] = []
         self.messages: list[SumMessage] = []
         self._numbers: dict[Hashable, int] = {}
@@ -159,6 +159,7 @@ class Members:
         terms = SumParams(label, planned, quorum_of(len(planned)), minimum, ledger)
         if minimum == 1:
             terms = dataclasses.replace(SumParams.of_mean(planned), label=label)
+        terms = dataclasses.replace(terms, is_survey=self._is_survey)
         member = self._kind(client.node, terms, hides, b"", None, client.secret)
         return self._reached(State(client, ledger), member, member.begin())
 
@@ -189,10 +190,13 @@ class Members:
     def _revealed(self, number: int) -> frozenset[bytes]:
         """Return all values in a client's turn that could be keys."""
         turn = self.states[number].turn
-        note = turn.to_all and turn.to_all.note
-        if not isinstance(note, Ack | Release):
+        note = next(iter((turn.to_each or {}).values()), turn.to_all or PASS).note
+        if isinstance(note, Part):
+            found = frozenset(filter(None, [note.token]))
+        elif isinstance(note, Ack | Release):
+            found = frozenset(_strings(_frozen(note))) - {note.context, b""}
+        else:
             return frozenset()
-        found = frozenset(_strings(_frozen(note))) - {note.context}
         for key in found:
             self._keys.use(key, turn.attempt, note.context)
         return found
@@ -258,14 +262,16 @@ class Members:
 
 
 @contextmanager
-def members_of(kind: type[Member], has_body: bool = True) -> Iterator[Members]:
+def members_of(
+    kind: type[Member], has_body: bool = True, is_survey: bool = False
+) -> Iterator[Members]:
     """Yield the states of a class of members, and watch their keys meanwhile."""
     keys = Keys()
     with (
         mock.patch.object(protocol, "masks", keys),
         mock.patch.object(key_derivation, "masks", keys),
     ):
-        yield Members(kind, has_body, keys)
+        yield Members(kind, has_body, is_survey, keys)
 
 
 def _frozen(value: Any) -> Hashable:

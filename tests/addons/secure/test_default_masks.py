@@ -75,9 +75,15 @@ def test_a_failed_training_is_left_out(hosts, kind):
 
 
 @both_kinds
-@pytest.mark.parametrize("step", [Step.HELLO, Step.PARTS, Step.SUMS, Step.ACK, Step.RELEASE])
-def test_the_others_finish_the_round_if_a_site_dies_in_a_sum(hosts, kind, step):
-    with dying([Death(1, 2, Purpose.UPDATE, step, has_sent=False)], hosts) as pending:
+@pytest.mark.parametrize(
+    ("purpose", "step"),
+    [
+        (Purpose.SURVEY, Step.RELEASE),
+        *((Purpose.UPDATE, step) for step in (Step.PARTS, Step.SUMS, Step.ACK, Step.RELEASE)),
+    ],
+)
+def test_the_others_finish_the_round_if_a_site_dies_in_a_sum(hosts, kind, purpose, step):
+    with dying([Death(1, 2, purpose, step, has_sent=False)], hosts) as pending:
         result = deployed(masked(kind), hosts, None, 2)
     assert not pending
     found = to_vector(result.arrays)

@@ -71,9 +71,9 @@ def test_the_traffic_is_that_of_real_peers(hosts, case):
 
 
 @kinds
-def test_a_round_takes_nine_steps_after_an_order_and_a_roll_call_or_second_order(kind):
+def test_a_round_takes_seven_steps_after_an_order_and_a_roll_call_or_second_order(kind):
     one, two = (run(kind, on(latency_s=0.0625), rounds=n, size=40) for n in (1, 2))
-    assert two.simulated_seconds - one.simulated_seconds == 1 + (2 + 9) * 0.125
+    assert two.simulated_seconds - one.simulated_seconds == 1 + (2 + 7) * 0.125
 
 
 @pytest.mark.slow

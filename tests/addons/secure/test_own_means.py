@@ -137,7 +137,7 @@ class Directed(FedAvg):
 
 
 @pytest.mark.parametrize("strategy", [FedAvg, Directed])
-@pytest.mark.parametrize("step", [Step.HELLO, Step.PARTS, Step.ACK])
+@pytest.mark.parametrize("step", [Step.PARTS, Step.ACK])
 def test_the_scale_of_a_heavy_site_leaves_with_it(hosts, strategy, step):
     with dying([Death(3, 1, Purpose.UPDATE, step, has_sent=False)], hosts) as pending:
         result = run(strategy, over_grpc(hosts), 1, (10, 10, 10, 10**4), codec="update:int4")
@@ -151,7 +151,7 @@ def test_the_scale_of_a_heavy_site_leaves_with_it(hosts, strategy, step):
 @pytest.mark.parametrize(
     ("strategy", "options"), [(FedAvg, {}), (Directed, {}), (FedAvg, {"secure": True})]
 )
-@pytest.mark.parametrize("step", [Step.HELLO, Step.PARTS])
+@pytest.mark.parametrize("step", [Step.PARTS, Step.SUMS])
 def test_the_scale_of_a_large_update_leaves_with_its_site(hosts, strategy, options, step):
     def with_outlier(model, node, round, usual=trained):
         factor = 30 if node == 3 else 1
@@ -167,8 +167,9 @@ def test_the_scale_of_a_large_update_leaves_with_its_site(hosts, strategy, optio
 
 
 @pytest.mark.parametrize("strategy", [FedAvg, Directed])
-def test_two_of_three_sites_go_on_after_a_death_in_the_survey(hosts, strategy):
-    with dying([Death(2, 1, Purpose.SURVEY, Step.ACK, has_sent=False)], hosts) as pending:
+@pytest.mark.parametrize("step", [Step.PARTS, Step.RELEASE])
+def test_two_of_three_sites_go_on_after_a_death_in_the_survey(hosts, strategy, step):
+    with dying([Death(2, 1, Purpose.SURVEY, step, has_sent=False)], hosts) as pending:
         result = run(strategy, over_grpc(hosts[:3]), 1, (10, 20, 30))
     assert not pending
     expected = mean_of(START, 1, [10, 20])

@@ -1,6 +1,7 @@
 """The ServerApp gets a sealed sum in parts while real peers add it up, and nothing but a mean."""
 
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from math import inf
 from unittest.mock import patch
 
@@ -8,12 +9,13 @@ import msgspec
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
 
 from flwr_gossip import Network, gossip_mod, serverless
 from flwr_gossip.addons.secure.client import means
 from flwr_gossip.addons.secure.client.transport import Purpose
 from flwr_gossip.addons.secure.protocol import Step
+from flwr_gossip.addons.secure.sealed_sums import pack_part
 from flwr_gossip.addons.serverless.server import mean_changes
 from flwr_gossip.addons.serverless.server.model_store import ModelStore
 from flwr_gossip.clients import assembly
@@ -30,7 +32,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("running_clock", "patien
 NODES, SIZE = 4, 25_000
 
 
-def run(grid, nodes=NODES, rounds=3, dtype="f4", **options):
+def run(grid, nodes=NODES, rounds=3, dtype="f4", inner=None, unread=(), **options):
     """Return the result, and the models that the ServerApp has read and the sites have trained."""
     app, read, given = CrashingApp(mods=[gossip_mod]), {}, {}
 
@@ -45,12 +47,13 @@ def run(grid, nodes=NODES, rounds=3, dtype="f4", **options):
         return Message(RecordDict(content), reply_to=message)
 
     def evaluate(round, arrays):
-        read[round] = {arrays["0"].numpy().tobytes()}
+        if round not in unread:
+            read[round] = {arrays["0"].numpy().tobytes()}
 
-    strategy = serverless(FedAvg(fraction_evaluate=0), folder="", **options)
+    strategy = serverless(inner or FedAvg(fraction_evaluate=0), folder="", **options)
     initial = ArrayRecord([np.random.default_rng(0).standard_normal(SIZE).astype(dtype)])
     result = play(strategy, app, nodes, rounds, initial, grid=grid, evaluate_fn=evaluate)
-    assert given == {round: read[round] for round in range(rounds)}
+    assert all(given[round] == read[round] for round in range(rounds) if round not in unread)
     return result
 
 
@@ -73,6 +76,42 @@ def arrivals():
 
 def in_parts(count):
     return ["change", *["part"] * count]
+
+
+@pytest.mark.parametrize("codec", ["none", "update:int8", "update:int4"])
+@pytest.mark.parametrize("kind", [partial(FedAvgM, server_momentum=0.6), FedAdam])
+def test_with_an_optimizer_the_server_takes_the_step_from_the_parts(hosts, kind, codec, caplog):
+    with arrivals() as found:
+        real = run(over_grpc(hosts), inner=kind(fraction_evaluate=0), codec=codec)
+    assert found == dict.fromkeys((1, 2, 3), in_parts(NODES))
+    assert "cannot be used" not in caplog.text
+    assert real.digest == run({}, inner=kind(fraction_evaluate=0), codec=codec).digest
+
+
+def test_after_an_unread_step_the_server_gets_whole_models(hosts, caplog):
+    inner = partial(FedAvgM, server_momentum=0.6, fraction_evaluate=0)
+    with arrivals() as found:
+        real = run(over_grpc(hosts), rounds=5, inner=inner(), unread=(2, 3))
+    assert [found.get(round) for round in (3, 4, 5)] == [None, ["model"], ["model"]]
+    assert "cannot be used" not in caplog.text
+    assert real.digest == run({}, rounds=5, inner=inner()).digest
+
+
+def test_a_step_that_differs_from_the_nodes_is_not_used(hosts, caplog):
+    inner = partial(FedAvgM, server_momentum=0.6, fraction_evaluate=0)
+    with patch.object(means, "pack_part", lambda part: pack_part([ring + 9 for ring in part])):
+        real = run(over_grpc(hosts), inner=inner())
+    assert caplog.text.count("the step does not give the node's model") == 1
+    assert real.digest == run({}, inner=inner()).digest
+
+
+def test_a_simulated_optimizer_reads_the_compressed_mean():
+    def through(rounds):
+        inner, grid = FedAvgM(fraction_evaluate=0), {"network": Network()}
+        result = run(grid, rounds=rounds, inner=inner, codec="update:int4")
+        return result.traffic.bytes_through_server
+
+    assert through(4) - through(3) == pytest.approx(SIZE, rel=0.1)
 
 
 def on(**options):

@@ -3,15 +3,15 @@
 import numpy as np
 import pytest
 
-from flwr_gossip.addons.secure.masks import SECRET_BYTES, WORD_BYTES
+from flwr_gossip.addons.secure.masks import SECRET_BYTES, WORD_BYTES, added_up
 from flwr_gossip.addons.secure.messages import Part, SumMessage, from_model, to_model
-from flwr_gossip.addons.secure.pooling import open_mean
+from flwr_gossip.addons.secure.pooling import Bodies, open_mean, survey_of
 from flwr_gossip.addons.secure.updates import StartModel
 from flwr_gossip.server_free.arrays.layouts import MAX_ARRAYS
 from flwr_gossip.server_free.arrays.roles import Roles, find_roles
 from flwr_gossip.server_free.compression.quantizers import TAPERED_INT4, TAPERED_INT8
 from flwr_gossip.server_free.messages import ExchangeOptions
-from flwr_gossip.server_free.sections.secure_sums import Secure
+from flwr_gossip.server_free.sections.secure_sums import Masks, Secure
 from flwr_gossip.server_free.support.rng import random_words
 
 SIZE = 100_000
@@ -151,6 +151,68 @@ def test_int8_compresses_a_layer_whose_rows_change_unequally(ratio, bits):
     error = (mean - start - changes.mean(axis=0))[256:]
     assert bits <= used < 1.1 * bits
     assert np.std(error) < 0.15 * np.std(changes.mean(axis=0)[256:])  # that of int4
+
+
+def mean_in_blocks(start, arrays, weights):
+    """Return the mean of int4 under the default masks, and its bits for each number."""
+    base = StartModel({"w": start})
+    members = [(node, {"w": array}, weights[node]) for node, array in enumerate(arrays)]
+    options = ExchangeOptions(roles=find_roles(base.model, {}), masks=Masks(update_bits=4))
+    survey = added_up([survey_of(base, *member[1:], options) for member in members])
+    scale = Bodies.after_survey(base, survey, len(members), options, 1).scale
+    mean = open_mean(base, lambda: members, len(members), options, 1)["w"]
+    return mean, 8 * scale.nbytes / mean.size
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+@pytest.mark.parametrize(("share", "size", "bits"), [(1, 12, 8), (0.05, 12, 8), (1, 40, 16)])
+def test_int4_has_a_scale_for_each_block(dtype, share, size, bits):
+    rng = np.random.default_rng(0)
+    start, common, *own = rng.standard_normal((size + 2, SIZE + 7)).astype(dtype)
+    rows = np.resize(np.repeat(10.0 ** rng.uniform(-5, -2, 400), 256), start.size)
+    rows[:1024] = 0
+    changes = ((common + own) * rows * (rng.random(start.size) < share)).astype(dtype)
+    weights = list(range(100, 100 + size))
+    mean, used = mean_in_blocks(start, list(start + changes), weights)
+    step = np.average(changes, axis=0, weights=weights)
+    assert bits <= used < 1.02 * bits
+    assert (mean == start)[step == 0].all()
+    for chosen in (rows > 1e-3, rows < 1e-4):
+        assert np.std((mean - start - step)[chosen]) < 0.1 * np.std(step[chosen])
+
+
+@pytest.mark.parametrize(
+    ("start_size", "change", "weight"),
+    [
+        (1, 1e-3, 1e15),
+        (1, 1e-3, 1e-9),
+        (1e-12, 1, 10),
+        (0, 1e-3, 10),
+        (1e20, 1e16, 10),
+        (1, 2e-7, 10),
+    ],
+)
+def test_int4_is_right_where_the_bounds_of_blocks_run_out(start_size, change, weight):
+    start, common, *own = np.random.default_rng(0).standard_normal((14, SIZE), np.float32)
+    start *= start_size
+    arrays = start + np.float32(change) * (common + own)
+    mean, _ = mean_in_blocks(start, list(arrays), [weight] * 12)
+    exact = arrays.mean(axis=0, dtype=float)
+    assert np.std(mean - exact) < 0.2 * np.std(exact - start)
+
+
+def test_int4_takes_more_bits_for_blocks_that_cancel():
+    start, *changes = np.random.default_rng(0).standard_normal((13, SIZE), np.float32)
+    changes = (np.array(changes) - 0.9 * np.mean(changes, axis=0)) / 1000
+    mean, used = mean_in_blocks(start, list(start + changes), [100] * 12)
+    assert 16 <= used < 17
+    assert np.std(mean - start - changes.mean(axis=0)) < 0.2 * np.std(changes.mean(axis=0))
+
+
+def test_a_run_with_secure_surveys_no_blocks():
+    base = StartModel({"w": np.ones(SIZE, np.float32)})
+    options = ExchangeOptions(secure=Secure(count_key="n", update_bits=4))
+    assert survey_of(base, {"w": 2 * base.model["w"]}, 1.0, options).body == ()
 
 
 def test_int4_spends_more_bits_on_changes_as_large_as_the_weights():

@@ -50,6 +50,9 @@ from support.secure_sites import fedavg
         Progress(4),
         Progress(4, has_body=False),
         Progress(4, minimum=1),
+        Progress(4, has_body=False, is_survey=True),
+        Progress(3, minimum=1, has_body=False, is_survey=True),
+        Privacy((3, 3, 3), has_body=False, is_survey=True),
         Privacy((1, 1, 1), one_order=True),
         Privacy((3, 3, 3)),
         Privacy((3, 3, 3), restart=True),
@@ -171,6 +174,24 @@ def test_a_default_mean_retries_in_a_pair_only_before_the_tokens(size, silent_fr
         assert is_exact(end)
     else:
         assert isinstance(end, Skipped)
+
+
+def test_a_sum_that_follows_another_needs_no_hellos_and_shares_no_key_with_it():
+    steps, tokens = Counter(), []
+
+    def deliver(sender, reader, step, message):
+        steps[step] += 1
+        tokens.extend([message.note.token] if step == Step.ACK and reader == 0 else [])
+        return message
+
+    firsts, seconds = members_for(3), members_for(3)
+    ends_of(firsts, deliver)
+    for first, second in zip(firsts, seconds, strict=True):
+        second.params, second.secret = replace(second.params, label=b"2" * 32), b""
+        second.follow(first)
+    assert all(map(is_exact, ends_of(seconds, deliver)))
+    assert steps[Step.PARTS] == 2 * steps[Step.HELLO]
+    assert len(set(tokens)) == len(tokens) == 4
 
 
 def test_members_that_decline_a_default_mean_do_not_count_for_its_quorum():

@@ -3,11 +3,12 @@
 import logging
 from collections import Counter
 from contextlib import ExitStack, contextmanager
+from functools import partial
 
 import numpy as np
 import pytest
 from flwr.app import Message, MetricRecord, RecordDict
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -130,6 +131,8 @@ def failing(error):
         ({}, {"codec": "update:int4"}, 4),
         ({}, {"evaluates": 1.0}, 3),
         ({}, {"kind": Shrinks}, 4),
+        ({}, {"kind": partial(FedAvgM, server_momentum=0.6)}, 4),
+        ({"unread": [2]}, {"kind": FedAdam}, 1),
         ({"unread": [2]}, {}, 2),
         ({"during_training": failing(ValueError())}, {}, 4),
         ({}, {"codec": "none"}, 0),

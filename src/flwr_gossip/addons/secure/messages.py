@@ -24,7 +24,8 @@ MAX_WORDS = 1 << 16
 """The largest length of a head with metrics."""
 MOST_ABOUT_BYTES = 1 << 16
 
-_MAX_NOTE_BYTES = WORD_BYTES * (MAX_WORDS + (WORDS + SKETCH_WORDS) * MAX_ARRAYS) + 1024
+_MAX_HEAD_BYTES = WORD_BYTES * (MAX_WORDS + (WORDS + SKETCH_WORDS) * MAX_ARRAYS)
+_MAX_NOTE_BYTES = _MAX_HEAD_BYTES + 3 * SECRET_BYTES * MOST_MEMBERS
 _NOTE = "note"
 _RINGS = frozenset(map(np.dtype, ("u1", "u2", "u4", "u8")))
 
@@ -47,10 +48,14 @@ class Hello(_Note, frozen=True):
 
 
 class Part(_Note, frozen=True):
-    """Accompanies one part of the sender's masked body, and contains its whole masked head."""
+    """Accompanies one part of the sender's masked body, and contains its whole masked head.
+
+    In a sum without acks, it has the ``token``.
+    """
 
     context: Secret
     head: bytes
+    token: Secret | None = None
 
 
 class Sum(_Note, frozen=True):
@@ -67,11 +72,15 @@ class Ack(_Note, frozen=True):
 
 
 class Release(_Note, frozen=True):
-    """Contains the tokens of all members, and the opener of each pair that the sender is in."""
+    """Contains the tokens of all members, and the opener of each pair that the sender is in.
+
+    In a sum without acks, it has the masked ``head`` of the total, which a reader may lack.
+    """
 
     context: Secret
     tokens: SecretByNode
     openers: SecretByNode
+    head: bytes = b""
 
 
 class Pass(_Note, frozen=True):

@@ -17,6 +17,11 @@ retries, which is our own and has had no outside review. An attempt has these st
 So a sum is readable once all members have sent their tokens, and all but one their openers. The
 death of one member never loses it. The masks of the pairs are never revealed.
 
+**Shortcuts.** A mean takes two sums, which have seven steps together. In a survey without a body,
+the token travels with the parts, and the release has the masked total instead of the acks' promise
+that all have it. The second sum begins with the survey's last hellos (:meth:`Member.follow`). Its
+label gives it another context, so like a retry, it shares no key with the survey.
+
 **The rule for retries.** A member that has released joins no further attempt. Any other one does,
 with members of its last roster only. That attempt needs three or more members, so two honest ones
 have not released the earlier sum, and the opener of their pair stays secret for good. This holds
@@ -33,7 +38,7 @@ mask. The first roster is a majority of the members that have not declined, and 
 many or three, so a member that is cut off never takes its own input for the sum. A network that
 splits during a sum may thus give two results, which have no input in common. A member that restarts
 has forgotten what it has sent, and must decline. Like the rule above, this has had no outside
-review. The survey is exempt (``is_rough``): two of them show only a member's rough bounds.
+review. The survey is exempt: two of them show only a member's rough bounds.
 
 **Differences from the paper.** The primitives are X25519, HKDF and AES-256-CTR from
 ``cryptography``.
@@ -113,8 +118,9 @@ class SumParams:
     """True if the quorum is a majority of those that do not decline, and at most 3 in a retry."""
     seal: bytes = b""
     """A public key without whose private key nobody can read the sum; see :mod:`.sealed_sums`."""
-    is_rough: bool = False
-    """True if the inputs say so little that two members may repeat a sum which they could read."""
+    is_survey: bool = False
+    """True if the inputs say so little that tokens may come early, and that two members with
+    ``allows_few`` may repeat a sum which they could read."""
 
     @staticmethod
     def of_mean(planned: frozenset[int]) -> SumParams:
@@ -251,11 +257,22 @@ class Member:
     _accumulator: Vector = field(default=Vector(()), repr=False)  # its part, its sum, then all sums
     _releases: Mapping[int, Release] = field(default_factory=dict, repr=False)
 
+    def follow(self, earlier: Member) -> None:
+        """Take over the secret and the roster of a sum with another label, before :meth:`begin`."""
+        self.secret = earlier.secret
+        self._hellos = {
+            node: msgspec.structs.replace(hello, label=self.params.label, excluded=())
+            for node, hello in earlier._hellos.items()
+        }
+
     def begin(self) -> Next:
         """Return the messages of the first step, or the reason to skip the sum."""
         planned, bound_to = self.params.planned, self.params.bound_to
         self._candidates = planned if bound_to is None else planned & bound_to
-        return self._hello()
+        hello = self._hello()
+        if self._hellos and isinstance(hello, StepMessages):
+            return self._after_hellos({node: SumMessage(h) for node, h in self._hellos.items()})
+        return hello
 
     def receive(self, received: ReceivedMessages) -> Next:
         """Process the others' messages of the latest step; return the next step or the result."""
@@ -317,21 +334,30 @@ class Member:
         self._accumulator = Vector(
             vector.head, tuple(array.copy() for array in parts.pop(self.node))
         )
-        note = Part(self._keys.context, masks.head_bytes(vector.head))
+        token = self._keys.token if self._skips_acks else None
+        if token:
+            self.exposed_with = group.hiding
+        note = Part(self._keys.context, masks.head_bytes(vector.head), token)
         to_each = {node: SumMessage(note, part) for node, part in parts.items()}
         return self._enter_step(Step.PARTS, group.members)._replace(to_each=to_each)
 
     def _after_parts(self, received: ReceivedMessages) -> Next:
-        head_bytes = masks.WORD_BYTES * len(self._accumulator.head)
-        parts = [
-            Vector(masks.head_from(note.head), received[node].body)
+        notes = {
+            node: note
             for node, note in self._notes(Part, received).items()
-            if len(note.head) == head_bytes
-            and self._partition.is_part(received[node].body, self.node)
-        ]
-        if len(parts) < len(self._keys.pairs):
+            if self._is_head(note.head) and self._partition.is_part(received[node].body, self.node)
+        }
+        if self._skips_acks:
+            tokens = {node: note.token for node, note in notes.items() if note.token}
+            if len(tokens) < len(self._keys.pairs):  # others may have all parts, and release
+                return self._enter_step(Step.RELEASE, self._hellos)
+        elif len(notes) < len(self._keys.pairs):
             return self._retry(received)
+        parts = [Vector(masks.head_from(note.head), received[n].body) for n, note in notes.items()]
         self._accumulator = masks.added_up([self._accumulator, *parts])
+        if self._skips_acks:
+            tokens[self.node] = self._keys.token
+            return self._release(Step.RELEASE, tokens, self._hellos)
         if not self._accumulator.body:
             return self._ack()
         return self._enter_step(
@@ -371,13 +397,16 @@ class Member:
                 if self._lacks_two()
                 else self._open()
             )
-        tokens = next(iter(self._releases.values())).tokens
-        return self._release(Step.LATE_RELEASE, tokens, undecided)
+        first = next(iter(self._releases.values()))
+        if self._skips_acks:
+            self._accumulator = Vector(masks.head_from(first.head))
+        return self._release(Step.LATE_RELEASE, first.tokens, undecided)
 
     def _release(
         self, step: Step, tokens: dict[int, bytes], senders: Iterable[int]
     ) -> StepMessages:
-        note = Release(self._keys.context, tokens, self._keys.openers())
+        head = masks.head_bytes(self._accumulator.head) if self._skips_acks else b""
+        note = Release(self._keys.context, tokens, self._keys.openers(), head)
         self._releases = {**self._releases, self.node: note}
         return self._enter_step(step, senders, note)
 
@@ -437,7 +466,8 @@ class Member:
             return Skipped("the others did not hear from this node, and went on without it")
         if reason := params.shortage(members, hiding):
             return Skipped(reason)
-        if self.exposed_with is not None and len(members) < SMALLEST_GROUP and not params.is_rough:
+        is_exempt = params.is_survey and params.allows_few
+        if self.exposed_with is not None and len(members) < SMALLEST_GROUP and not is_exempt:
             gone = node_list(params.planned - members)
             return Skipped(f"{gone} dropped out so late that a second sum could reveal an update")
         return None
@@ -475,8 +505,16 @@ class Member:
             node: note
             for node, note in self._notes(Release, received).items()
             if note.tokens.keys() == members and note.openers.keys() == members - {node}
+            if self._is_head(note.head) or not self._skips_acks
         }
         self._releases = {**self._releases, **valid}
+
+    @property
+    def _skips_acks(self) -> bool:
+        return self.params.is_survey and not self._partition.arrays
+
+    def _is_head(self, data: bytes) -> bool:
+        return len(data) == masks.WORD_BYTES * len(self._accumulator.head)
 
     def _lacks_two(self) -> bool:
         return len(self._releases) < len(self._hellos) - 1

@@ -9,6 +9,9 @@ retries still holds, also against the ServerApp. This has had no outside review.
 The members store the total. Those to which the strategy sends the mean get the key. If the strategy
 reads the mean, each member sends the ServerApp the part that it has added up, and one sends the
 :class:`Header`. All readers decode the same integers, and so get the same bits.
+
+With a server optimizer, the members step at once, so their sum is open. The ServerApp gets its
+parts in the same way, but needs no key, and checks the result of the step instead of the total.
 """
 
 from __future__ import annotations
@@ -83,12 +86,13 @@ class SealedSum(NamedTuple):
             if header.grown.keys() - roles.growing.keys():
                 raise ValueError("an array has grown that cannot")
             keys = [
-                sealed_mask(own_mask, private, header.public_keys[node])
+                sealed_mask(own_mask, private, header.public_keys[node]) if key else own_mask
                 for node, own_mask in header.own_masks.items()
             ]
             total = tuple(np.require(ring, requirements="W") for ring in self.total)
             # The only word of the head counts the members.
-            if masked(Vector(head_from(header.head), total), (), keys).head != (len(keys),):
+            head = masked(Vector(head_from(header.head) if key else (0,), total), (), keys).head
+            if key and head != (len(keys),):
                 raise ValueError("the masks did not cancel")
             grown = {name: np.zeros(n, start[name].dtype) for name, n in header.grown.items()}
             start = {**start, **grown}
@@ -140,7 +144,7 @@ def unpack_sum(
                 raise LookupError(f"no part has arrived from {node_list(missing)}")
             bodies = (_body(msgspec.msgpack.decode(parts[node], type=_Part)) for node in members)
             total = tuple(map(np.concatenate, zip(*bodies, strict=True)))
-            if quick_digest(_numbered(total)) != packed.total:
+            if packed.header.public_keys and quick_digest(_numbered(total)) != packed.total:
                 raise ValueError("the parts do not have the digest of the node's sum")
         else:
             total = _body(packed.total)

@@ -72,7 +72,8 @@ class SumSizes:
         update = _steps(size, self._about, self._head_words, body_bytes)
         if self.secure and self.secure.noise:
             return update
-        return _steps(size, self._about, self._survey_words, self._bounds_bytes) + update
+        survey = _steps(size, self._about, self._survey_words, self._bounds_bytes, is_survey=True)
+        return survey + update[1:]  # the hellos serve both sums
 
     def of_evaluation(self, nodes: Collection[int]) -> MeanSteps:
         """Return the steps of an evaluation's sum, if it has one."""
@@ -177,18 +178,22 @@ class MaskedMean(NamedTuple):
 
 
 @lru_cache(maxsize=64)
-def _steps(size: int, about: bytes, num_words: int, body_bytes: int) -> list[AllToAll]:
+def _steps(
+    size: int, about: bytes, num_words: int, body_bytes: int, is_survey: bool = False
+) -> list[AllToAll]:
     secret = bytes(SECRET_BYTES)
     secrets = dict.fromkeys(range(size), secret)
     body = (np.broadcast_to(np.uint8(0), ceil(body_bytes / size)),) if body_bytes else ()
-    part = Part(secret, bytes(WORD_BYTES * (1 + num_words)))
-    release = Release(secret, secrets, dict.fromkeys(range(1, size), secret))
+    head, has_acks = bytes(WORD_BYTES * (1 + num_words)), bool(body) or not is_survey
+    part = Part(secret, head, None if has_acks else secret)
+    openers = dict.fromkeys(range(1, size), secret)
+    release = Release(secret, secrets, openers, b"" if has_acks else head)
     sums = AllToAll((), _wire_bytes(Sum(secret), body), is_part=True, num_repeated=2)
     return [
         AllToAll((), _wire_bytes(Hello(secret, secret, True, (), about))),
         AllToAll((), _wire_bytes(part, body), is_part=True, num_repeated=1),
         *([sums] if body else []),
-        AllToAll((), _wire_bytes(Ack(secret, secret))),
+        *([AllToAll((), _wire_bytes(Ack(secret, secret)))] if has_acks else []),
         # A sum can be opened without one member's release.
         AllToAll((), _wire_bytes(release), has_inputs=False),
     ]

@@ -49,12 +49,12 @@ class _About(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Mean(NamedTuple):
-    """The mean of the terms of ``members``; if it is ``sealed``, its model is empty."""
+    """The mean of the terms of ``members``, and their ``sum``. A sealed one has no model."""
 
     model: Model
     weight: float
     members: frozenset[int]
-    sealed: SealedSum | None
+    sum: SealedSum
 
 
 class Lack(IntEnum):
@@ -108,8 +108,8 @@ class MaskedMeans:
             params = replace(params, planned=addend.remaining, quorum=least, counts_quorum=False)
         if isinstance(end, Skipped):
             return end
-        sealed = addend.sealed(end) if seal else None
-        return Mean(model or {}, addend.total_weight(end), frozenset(end.group.members), sealed)
+        members = frozenset(end.group.members)
+        return Mean(model or {}, addend.total_weight(end), members, addend.described(end))
 
     def decline(self, round: int) -> None:
         """Stay out of the round's sum, so that nobody waits for this node."""
@@ -184,8 +184,8 @@ class _Addend:
     def record(self, member: Member) -> None:
         """Store nothing: without a ledger, only this client knows what it has sent."""
 
-    def sealed(self, end: Opened) -> SealedSum:
-        """Return the result of a sealed sum."""
+    def described(self, end: Opened) -> SealedSum:
+        """Return the sum with all that decodes it. Of an open one, only the parts are masked."""
         header = Header(
             survey=head_bytes(self._survey.head),
             bounds=b"".join(self._survey.body),
@@ -197,7 +197,7 @@ class _Addend:
             is_common=self._base.is_common,
             is_exact=self.lacks_terms(end.group),
         )
-        return SealedSum(header, end.total.body)
+        return SealedSum(header, end.total.body if end.public_keys else ())
 
     def _shortage(self, group: Group) -> str:
         if self.absences().is_spoiled:  # a sum could not be repeated with the node that it lacks

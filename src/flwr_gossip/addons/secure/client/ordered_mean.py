@@ -102,17 +102,22 @@ class OrderedMean(Averaging):
         trained = mean_of_slots(models, own, self.means.options.roles)
         term = Term.of(trained, start, weight, order.model.summed(signature))
         nodes = set(order.averagers) - {VACANT}
-        send_part = self.send_part if order.seal and order.change_from in nodes else None
+        send_part = self.send_part if order.change_from in nodes else None
         masks = self.means.options.masks
         bound_to = masks.bound_to(nodes) if masks else None
         mean = self.means.mean(round, nodes, term, bytes.fromhex(order.seal), send_part, bound_to)
         added = frozenset() if isinstance(mean, Skipped) else mean.members
         missing = self._missing(slot, added, mean)
-        if isinstance(mean, Mean) and mean.sealed:
-            self._keep(mean.sealed, term, start, tuple(entry.slot for entry in missing))
+        if isinstance(mean, Mean):
+            grown = {n: a.size for n, a in term.base.model.items() if a.shape != start[n].shape}
+            summed = mean.sum._replace(header=replace(mean.sum.header, grown=grown))
+            if order.seal:
+                self._keep(summed, start, tuple(entry.slot for entry in missing))
+            if send_part:
+                self._pack = partial(self._packed, summed, start, is_in_parts=True)
         metadata = ModelMetadata(examples=weight, start=digest)
         return Mixed(
-            dict(start if isinstance(mean, Skipped) or mean.sealed else mean.model),
+            dict(start if isinstance(mean, Skipped) or order.seal else mean.model),
             round + 1,
             missing=missing,
             is_average=bool(added),
@@ -140,7 +145,7 @@ class OrderedMean(Averaging):
         return None
 
     def packed(self, mean: Model) -> bytes:
-        """Return the sealed sum for the ServerApp; no bytes if this node has none."""
+        """Return the masked sum for the ServerApp; no bytes if this node has none."""
         return self._pack()
 
     def _packed(self, sealed: SealedSum, start: Model, is_in_parts: bool) -> bytes:
@@ -149,15 +154,12 @@ class OrderedMean(Averaging):
         is_needed = sealed.header.is_common and quick_digest(start) != self.order.start_digest
         return sealed.packed(start if is_needed else None, is_in_parts)
 
-    def _keep(self, sealed: SealedSum, term: Term, start: Model, absent: tuple[int, ...]) -> None:
-        """Store a sealed sum, and prepare the ServerApp's copy."""
-        grown = {n: a.size for n, a in term.base.model.items() if a.shape != start[n].shape}
-        sealed = sealed._replace(header=replace(sealed.header, grown=grown))
+    def _keep(self, sealed: SealedSum, start: Model, absent: tuple[int, ...]) -> None:
+        """Store a sealed sum."""
         id = self._id(self.order.model.round, self.order.model.number, Kind.SEALED)
         message = self._annotated(sealed.to_model(), ModelMetadata(missing_slots=absent))
         self.means.peer_client.publish(id, message, (), keep=True)
         self._cache_start(self._start_at, start)
-        self._pack = partial(self._packed, sealed, start, is_in_parts=True)
 
     def _missing(self, slot: int, added: Set[int], mean: Mean | Skipped) -> list[MissingModel]:
         """Return the order's models that are not in the sum."""

@@ -97,13 +97,14 @@ class Transport:
         sent = {node: hello for node, hello in hellos.items() if not isinstance(hello.note, Pass)}
         return dict.fromkeys(self.given_up() - {self.peer_client.context.node}, PASS) | sent
 
-    def decline(self) -> None:
-        """Tell the members that this node does not take part."""
-        self._leave(0, frozenset())
+    def decline(self, planned: frozenset[int] = frozenset()) -> None:
+        """Tell the members that this node does not take part; a sum of updates needs them all."""
+        self._leave(0, planned)
 
     def _leave(self, num_done: int, planned: frozenset[int]) -> None:
         """Publish passes for the rest of this attempt, and the next hello: no later one is read."""
-        next_hello = -(-num_done // _STEPS) * _STEPS
+        # A sum of updates may begin without hellos, so its members would wait for later steps.
+        next_hello = -(-max(num_done, self.purpose == Purpose.UPDATE) // _STEPS) * _STEPS
         positions = range(num_done, min(next_hello + 1, ATTEMPTS * _STEPS))
         if passes := list(self._passes(positions, planned)):
             self.peer_client.publish_all(passes)

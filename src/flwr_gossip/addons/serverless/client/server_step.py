@@ -22,7 +22,6 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
-import numpy as np
 from msgspec.structs import replace
 
 from flwr_gossip.clients.exchange.averaging import Mixed
@@ -30,23 +29,24 @@ from flwr_gossip.clients.exchange.fallback import missing_models
 from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.clients.user.records import join, split
 from flwr_gossip.server_free.algorithms.algorithm import START
-from flwr_gossip.server_free.algorithms.server_optimizers import ServerOptimizer
+from flwr_gossip.server_free.algorithms.server_optimizers import Moments, ServerOptimizer
+from flwr_gossip.server_free.arrays.checksums import quick_digest
 from flwr_gossip.server_free.arrays.models import Model, content_digest
 from flwr_gossip.server_free.arrays.roles import Roles
-from flwr_gossip.server_free.messages import Arrived, Finding, Findings, MissingModel, Replacement
+from flwr_gossip.server_free.messages import Arrived, Findings, MissingModel, Replacement
 from flwr_gossip.server_free.peers.types import Missing, ModelId
 from flwr_gossip.server_free.plans import Plan, in_fetch_order
 
 _LOOKBACK = 3
 """How many rounds to search for a state, if all holders of the latest round are gone."""
 
-Moments = dict[str, Model]
-"""The state of the optimizer: a model for each name in ``Algorithm.own``."""
 
-
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ServerStep:
-    """Takes the optimizer's steps at one ``node``; ``initial`` returns the initial arrays."""
+    """Takes the optimizer's steps at one ``node``; ``initial`` returns the initial arrays.
+
+    ``pack_mean`` compresses a mean, if the ServerApp takes the step too.
+    """
 
     optimizer: ServerOptimizer
     plan: Plan
@@ -55,6 +55,8 @@ class ServerStep:
     fetcher: Fetcher
     initial: Callable[[], Model]
     arrived: Arrived | None = None
+    pack_mean: Callable[[Model], bytes | None] | None = None
+    _mean: Model | None = None  # before the step, if the ServerApp can follow it
 
     def after(self, slot: int, round: int, average: Callable[[int], Mixed], trains: bool) -> Mixed:
         """Return the model and the state after ``round``; ``average`` mixes a round's models."""
@@ -72,11 +74,13 @@ class ServerStep:
         findings: Findings = frozenset()
         if not state:
             missing += self._lost_state(slot, round)
-            state = self._new_state(weights)
+            state = self.optimizer.first_moments(weights)
         elif mixed.is_average and mixed.received_metadata.has_examples(
             without=_missing_slots(mixed)
         ):
-            state, findings = self._step(source_round, weights, state)
+            state = self.optimizer.step_model(source_round, weights, state, self.roles)
+            findings = self._made_negative(state[START])
+            self._mean = main if self.pack_mean and source_round == round else None
         return replace(
             mixed,
             model=mixed.model | join(state[START], state),
@@ -88,6 +92,11 @@ class ServerStep:
             ),
         )
 
+    def packed(self, model: Model) -> bytes | None:
+        """Return the digest of the step's result ``model``, followed by the compressed mean."""
+        mean = self.pack_mean(self._mean) if self.pack_mean and self._mean else None
+        return mean and quick_digest(model).encode() + mean
+
     def _lost_state(self, slot: int, round: int) -> list[MissingModel]:
         """Return the missing-model entry that notifies the ServerApp of the moments' reset."""
         reason = "no node has delivered the server optimizer's state"
@@ -97,15 +106,11 @@ class ServerStep:
         ]
         return missing_models(lost, self.node, slot, Replacement("no step, and moments of zero"))
 
-    def _new_state(self, weights: Model) -> Moments:
-        zeros: Model = {name: np.zeros_like(array) for name, array in weights.items()}
-        return dict.fromkeys(self.optimizer.own, zeros) | {START: weights}
-
     def _fetch_state(self, slot: int, round: int, mixed: Mixed, weights: Model) -> Moments:
         """Return the state with which most nodes began ``round``; empty if nobody delivers any."""
         if round == 1:
             initial = self.initial()
-            return self._new_state({name: initial[name] for name in weights})
+            return self.optimizer.first_moments({name: initial[name] for name in weights})
         starts = mixed.received_metadata.starts(round)
         votes = Counter(starts[node] for node in sorted(starts))
         common = max(votes, key=votes.__getitem__, default=None)
@@ -136,25 +141,10 @@ class ServerStep:
         private = self.fetcher.private_arrays_of(slot, latest[0], mixed.model, holder=latest[1])
         return split(private, self.optimizer.own)[1]
 
-    def _step(self, round: int, weights: Model, state: Moments) -> tuple[Moments, Findings]:
-        """Return the state after the step towards the averaged ``weights``.
-
-        The findings name the arrays that may be variances and that the step has made negative, as
-        Flower's step would too.
-        """
-        roles, keys = self.roles, self.optimizer.own
-        new_state = {key: dict(state[key]) for key in keys}
-        findings: set[tuple[Finding, str]] = set()
-        for name, mean in weights.items():
-            if roles.is_unchanged(name, mean) and roles.is_unchanged(name, state[START][name]):
-                continue  # a constant
-            wide = np.result_type(mean, np.float32)
-            inputs = (np.asarray(a, wide) for a in (mean, *(state[key][name] for key in keys)))
-            for key, array in zip(keys, self.optimizer.step(round, *inputs), strict=True):
-                new_state[key][name] = np.asarray(array, mean.dtype)
-            if roles.is_positive(name, mean) and new_state[START][name].min(initial=0) < 0:
-                findings.add(("made negative", name))
-        return dict(new_state), frozenset(findings)
+    def _made_negative(self, weights: Model) -> Findings:
+        """Name the arrays that may be variances and have become negative, as with Flower's step."""
+        variances = (name for name in weights if self.roles.is_positive(name, weights[name]))
+        return frozenset(("made negative", n) for n in variances if weights[n].min(initial=0) < 0)
 
 
 def _missing_slots(mixed: Mixed) -> set[int]:
