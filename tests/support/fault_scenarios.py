@@ -126,7 +126,13 @@ SCENARIOS = (
     Scenario("peer frozen for a moment", at("freeze-peer", 0.3), loses=False),
     Scenario("peer frozen for good", at("freeze-peer", last=6)),
     Scenario("network silent for a moment", at("mute", 0.3), loses=False),
-    Scenario("network silent for long, then repaired", at("mute", 3.0, last=6)),
+    Scenario("network silent for long, then repaired", at("mute", 3.0, last=SEGMENT - 1)),
+    # The readers are the next order's clients, which may take longer than the silence to start.
+    Scenario(
+        "network silent for long between two orders",
+        at("mute", 3.0, first=SEGMENT, last=SEGMENT),
+        loses=None,
+    ),
     Scenario("peer accepts connections but never answers", at("mute")),
     Scenario("network cut for a moment", at("cut", 0.3), loses=False),
     Scenario("network cut for good", at("cut")),
