@@ -137,7 +137,8 @@ HOLDERS = {
     "leaving late": ([heartbeats(18, started=True) + heartbeats()], "late", 40),
     "without an answer": ([[EOF], MODEL], "damaged", 0),
     "damaged once": ([FLIPPED, MODEL], "model", 0),
-    "damaged twice": ([FLIPPED, FLIPPED, MODEL], "damaged", 0),
+    "damaged twice": ([FLIPPED, STALLED + DOWN, MODEL], "model", 0),
+    "damaged three times": ([FLIPPED, FLIPPED, FLIPPED, MODEL], "damaged", 0),
     "cut short": ([[*STALLED, EOF]], "damaged", 0),
     "breaking": ([STALLED + DOWN], "damaged", 0),
     "stalled": ([STALLED, MODEL], "silent", 10),
@@ -155,6 +156,13 @@ async def test_each_fault_of_a_holder_costs_a_limited_time(site: Site, holder: s
     site.start(*scripts)
     assert await site.fetch() == (kind, seconds)
     assert all(call.is_cancelled for name, _, call in site.others[1].calls if name == "Fetch")
+
+
+@skipping_time
+async def test_a_short_timeout_leaves_time_for_ten_requests(site: Site, monkeypatch) -> None:
+    monkeypatch.setitem(globals(), "TIMEOUTS", replace(TIMEOUTS, silence_s=0.8))
+    site.start(*[DOWN] * 9, MODEL)
+    assert (await site.fetch())[0] == "model"
 
 
 @pytest.mark.parametrize(("max_bytes", "max_tensors"), [(4095, 1), (4096, 0)])
