@@ -20,10 +20,10 @@ from unittest.mock import patch
 import numpy as np
 from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord
 from flwr.clientapp import ClientApp
+from flwr.common import parameters_to_ndarrays
 
-from common import recorded_client
+from common.fashion_scripts import packed, unpacked
 from common.real_sites import call
-from flwr_gossip import gossip_mod
 from flwr_gossip.server_free.runs import Run, read_run
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.server_free.simulation.app_folder import FlowerApp, load_flower_app
@@ -31,28 +31,41 @@ from support.commands import Operator
 from support.source_tree import ROOT
 
 EXAMPLE = ROOT / "examples" / "fashion_mnist"
-SERVER_FILE = "fashion/server_app.py"
+SERVER_FILE, TASK_FILE = "fashion/server_app.py", "fashion/task.py"
 FEDAVG = "FedAvg(fraction_evaluate=0.0)"
 STEP_S = 0.25
 """About the time of a local step on one slow core."""
 WITH_SERVER = "strategy"
 CONVERTED = "serverless(strategy)"
+INT8, INT4 = (f'serverless(strategy, codec="update:int{bits}")' for bits in (8, 4))
 
-LOG_EVALUATIONS = """
+PACE_STEPS = """
 
-def logged(evaluate):
-    def call(images, labels, server_round, arrays):
-        import time
+def paced(train):
+    def call(model, batches, rate):
+        import os, time
 
-        metrics = evaluate(images, labels, server_round, arrays)
+        began = time.time()
         with open({log!r}, "a") as log:
-            print(server_round, time.time(), file=log)
-        return metrics
+            print("site", os.getpid(), began, file=log)
+        loss = train(model, batches, rate)
+        time.sleep(max(0, began + len(batches) * {step_s} - time.time()))
+        return loss
 
     return call
 
 
-evaluate = logged(evaluate)
+train = paced(train)
+"""
+SAVE_MODELS = """
+
+def evaluate(images, labels, server_round, arrays):
+    import time
+
+    torch.save(arrays.to_torch_state_dict(), f"{log}.{{server_round}}")
+    with open({log!r}, "a") as log:
+        print("round", server_round, time.time(), file=log)
+    return MetricRecord()
 """
 
 Config = Mapping[str, Any]
@@ -64,9 +77,9 @@ class Recipe:
     """A way to train the app.
 
     ``strategy`` is the code that makes Flower's strategy, and ``line`` the code on which ``start``
-    is called. ``sampled`` and ``server_momentum`` repeat what that code says; 0 stands for all
-    sites. With ``in_bf16``, a simulated server and its sites send each other two bytes for a
-    weight. A real one that ``compresses`` sends bf16, and gets updates in int8.
+    is called. ``sampled`` (0 for all sites), ``server_momentum`` and the ``period`` of the
+    evaluations repeat what that code says. A server that ``compresses`` sends bf16, and gets
+    updates in int8.
     """
 
     line: str
@@ -75,28 +88,17 @@ class Recipe:
     steps: int = 4
     sampled: int = 0
     server_momentum: float = 0.0
-    in_bf16: bool = False
     compresses: bool = False
+    period: int = 1
 
     def __str__(self) -> str:
         code = self.strategy if self.line == WITH_SERVER else self.line
-        return f"{code}{' in bf16' * self.in_bf16}, {self.steps} steps at {self.rate:g}"
+        return f"{code}{', compressing' * self.compresses}, {self.steps} steps at {self.rate:g}"
 
     @property
     def config(self) -> Config:
         """Its part of the run config."""
         return {"learning-rate": self.rate, "local-steps": self.steps}
-
-
-STEPS = {
-    "1. serverless": Recipe(CONVERTED),
-    "2. with update:int8": Recipe('serverless(strategy, codec="update:int8")'),
-    # In the app's 30 rounds, "auto" is 3. The number keeps that period in shorter runs.
-    "Gossip with bf16": Recipe(
-        'Gossip("one-peer-exponential", strategy=strategy, average_every=3, evaluate_every=3, '
-        'momentum=0.6, codec="bf16")'
-    ),
-}
 
 
 class Reached(Exception):
@@ -123,10 +125,6 @@ class ConvertedApp:
         self.folder = shutil.copytree(EXAMPLE, folder / "app")
         author = Operator(folder / "author", variables={"UV_OFFLINE": "1"})
         call(author, "convert", str(self.folder), "--apply")
-        with (self.folder / "pyproject.toml").open("a") as project:
-            # The last table is the run config.
-            project.write('recorded-update = ""\nstep-seconds = 0.0\n')
-        self._update_file = folder / "update.npz"
         self._code = (self.folder / SERVER_FILE).read_text()
         self._app = load_flower_app(self.folder)
         self._task = import_module("fashion.task")
@@ -135,21 +133,34 @@ class ConvertedApp:
 
     def config(self, recipe: Recipe, overrides: Config) -> Config:
         """Return the whole run config."""
-        files = {**self._files, "recorded-update": str(self._update_file)}
-        return {**self._app.config, **files, **recipe.config, **overrides}
+        return {**self._app.config, **self._files, **recipe.config, **overrides}
 
-    def export(self, recipe: Recipe, folder: Path, log: Path) -> Path:
-        """Copy the app to ``folder`` for a deployment, whose evaluations are appended to ``log``.
+    @cached_property
+    def initial(self) -> Arrays:
+        """The first model."""
+        state = self._task.pretrained(self._files["weights"])
+        return {name: tensor.numpy() for name, tensor in state.items()}
 
-        Each site adds a recorded update, so that no training competes for the shared cores.
+    def export(self, recipe: Recipe, folder: Path, log: Path, step_s: float) -> Path:
+        """Copy the app to ``folder`` for a deployment, whose local steps take ``step_s`` or more.
+
+        Its trainings and evaluations are appended to ``log``. An evaluation only saves its model
+        for :meth:`accuracy`, so that a method is not charged for the race's own measurements.
         """
         self.write(recipe)
         shutil.copytree(self.folder, folder)
-        with (folder / SERVER_FILE).open("a") as code:
-            code.write(LOG_EVALUATIONS.format(log=str(log)))
-        self._record_update()
-        shutil.copy(recorded_client.__file__, folder / "fashion" / "client_app.py")
+        for file, addition in ((SERVER_FILE, SAVE_MODELS), (TASK_FILE, PACE_STEPS)):
+            with (folder / file).open("a") as code:
+                code.write(addition.format(log=str(log), step_s=step_s))
         return folder
+
+    def accuracy(self, log: Path, round: int, num_images: int) -> float:
+        """Test the model that a deployment has saved, and delete it."""
+        file = Path(f"{log}.{round}")
+        model = cropped(self._task.model_with(self._task.torch.load(file)))
+        file.unlink()
+        images, labels = import_module("fashion.data").load("t10k", self._files["data-dir"])
+        return self._task.test(model, images[:num_images], labels[:num_images])[1]
 
     def write(self, recipe: Recipe) -> Path:
         """Edit the ServerApp as a user would, and return its file."""
@@ -174,7 +185,8 @@ class ConvertedApp:
     ) -> list[tuple[int, float]]:
         """Train until the target or the last round; return the evaluated rounds and accuracies.
 
-        This leaves out the weights that meet only padding, which halves the CPU time.
+        This leaves out the weights that meet only padding, which halves the CPU time. It uses a
+        GPU if there is one.
         """
         server = self._server(recipe)
         evaluate = server.evaluate
@@ -193,42 +205,20 @@ class ConvertedApp:
         app = self._whole(server, recipe, config)
         task, whole = self._task, self._task.ResNet18
         initial = cropped(task.model_with(task.pretrained(self._files["weights"]))).state_dict()
-        smaller = {"ResNet18": lambda: cropped(whole()), "pretrained": lambda _: initial}
-        with suppress(Reached), TemporaryDirectory() as folder, patch.multiple(task, **smaller):
+        changes = {"ResNet18": lambda: cropped(whole()), "pretrained": lambda _: initial}
+        if task.torch.cuda.is_available():
+            changes |= _on_gpu(task)
+        with suppress(Reached), TemporaryDirectory() as folder, patch.multiple(task, **changes):
             _serve(app, sites, None, folder, runs="")
         return curve
 
     def simulate(self, recipe: Recipe, sites: int, config: Config, network: Network) -> Run:
-        """Run on the simulated clock, with sites that add a recorded update."""
-        self._record_update()
-        client = ClientApp(mods=[] if recipe.line == WITH_SERVER else [gossip_mod])
-        client.train()(recorded_client.train)
-        config = self.config(recipe, {**config, "test-images": 1})
-        app = FlowerApp(self._server(recipe).app, client, config)
+        """Run on the simulated clock. One local step gives an update of the usual size."""
+        config = {**config, "test-images": 1, "local-steps": 1}
+        app = self._whole(self._server(recipe), recipe, config)
         with TemporaryDirectory() as folder:
             _serve(app, sites, network, folder, runs=f"{folder}/runs")
             return newest_run(Path(folder, "runs"))
-
-    @cached_property
-    def update(self) -> Arrays:
-        """The change of each array in a real local update."""
-        images, labels = import_module("fashion.data").load("train", self._files["data-dir"])
-        config = self._app.config
-        batches = list(
-            zip(images.split(config["batch-size"]), labels.split(config["batch-size"]), strict=True)
-        )
-        steps, rate = config["local-steps"], config["learning-rate"]
-        model = self._task.model_with(self._task.pretrained(self._files["weights"]))
-        self._task.train(model, batches[:steps], rate)  # untypical, as the last layer is still zero
-        before = {name: tensor.clone() for name, tensor in model.state_dict().items()}
-        self._task.train(model, batches[steps : 2 * steps], rate)
-        return {name: (new - before[name]).numpy() for name, new in model.state_dict().items()}
-
-    def _record_update(self) -> None:
-        if not self._update_file.exists():
-            np.savez(
-                self._update_file, **{name: filled(change) for name, change in self.update.items()}
-            )
 
     def _server(self, recipe: Recipe) -> Any:
         spec = spec_from_file_location("fashion.server_app", self.write(recipe))
@@ -240,7 +230,7 @@ class ConvertedApp:
         app = replace(self._app, server=server.app, config=self.config(recipe, config))
         if recipe.line != WITH_SERVER:
             return app
-        client = ClientApp(mods=[bf16_mod] if recipe.in_bf16 else [])
+        client = ClientApp(mods=[compressing_mod] if recipe.compresses else [])
         client.train()(import_module("fashion.client_app").train)
         return replace(app, client=client)
 
@@ -257,17 +247,25 @@ def _serve(app: FlowerApp, sites: int, network: Network | None, folder: str, run
         app.serve(grid)
 
 
+def _on_gpu(task: Any) -> dict[str, Callable[..., Any]]:
+    """Return the app's ``train`` and ``test`` for a GPU, with the precision of a CPU."""
+    train, test = task.train, task.test
+    task.torch.backends.cudnn.allow_tf32 = False
+
+    def train_there(model: Any, batches: Any, rate: float) -> float:
+        loss = train(model.cuda(), [(x.cuda(), y.cuda()) for x, y in batches], rate)
+        model.cpu()
+        return loss
+
+    def test_there(model: Any, images: Any, labels: Any) -> tuple[float, float]:
+        return test(model.cuda(), images.cuda(), labels.cuda())
+
+    return {"train": train_there, "test": test_there}
+
+
 def newest_run(runs: Path) -> Run:
     """Return the run that has begun last in a folder of runs."""
     return read_run(max(runs.glob("*/config.json"), key=lambda file: file.stat().st_mtime).parent)
-
-
-def sent_bytes(run: Run, round: int) -> int:
-    """Return the traffic until an evaluated round, through the server and between the sites."""
-    segment = next(segment for segment in run.segments if segment.last >= round)
-    if segment.last > round:  # with sampled sites, a segment may go on after an evaluation
-        return sum(segment._traffic[round])
-    return segment.bytes_through_server + segment.bytes_between_clients
 
 
 def cropped(model: Any) -> Any:
@@ -283,40 +281,23 @@ def cropped(model: Any) -> Any:
     return model
 
 
-def trained_part(change: np.ndarray) -> np.ndarray:
-    """Return an array's change without the places of a kernel that meet only the padding."""
-    return change[:, :, change.any(axis=(0, 1))] if change.ndim == 4 else change
-
-
-def filled(change: np.ndarray) -> np.ndarray:
-    """Return a change in which those of the weights that train are repeated for all others.
-
-    A codec then shrinks the whole array by the ratio that it has on the weights that train.
-    """
-    return np.resize(trained_part(change), change.shape)
-
-
-def to_bf16(values: np.ndarray, rng: np.random.Generator) -> np.ndarray:
-    """Round float32 to the precision of bfloat16, at random and without bias, as the codec does."""
-    bits = values.view(np.uint32) + rng.integers(0, 1 << 16, values.shape, np.uint16)
-    return (bits & np.uint32(0xFFFF0000)).view(np.float32)
-
-
-def bf16_mod(
+def compressing_mod(
     message: Message, context: Context, call_next: Callable[[Message, Context], Message]
 ) -> Message:
-    """Round the weights to and from a site. BatchNorm's constant statistics stay exact."""
-    seed = [context.run_config["seed"], message.content["config"]["server-round"]]
+    """Round the model to a site and its update, as the transfers of ``fashion_scripts`` do."""
+    round = message.content["config"]["server-round"]
 
-    def rounded(arrays: ArrayRecord, sender: int) -> ArrayRecord:
-        rng = np.random.default_rng([*seed, sender])
-        result = arrays.copy()
-        for name, array in arrays.items():
-            if name.endswith(("weight", "bias")):
-                result[name] = Array(to_bf16(array.numpy(), rng))
-        return result
+    def model_in(content: Any) -> Arrays:
+        return {name: array.numpy() for name, array in content["arrays"].items()}
 
-    message.content["arrays"] = rounded(message.content["arrays"], 0)
+    def record_of(parameters: Any) -> ArrayRecord:
+        arrays = zip(exact, parameters_to_ndarrays(parameters), strict=True)
+        return ArrayRecord({name: Array(array) for name, array in arrays})
+
+    exact = model_in(message.content)
+    message.content["arrays"] = record_of(unpacked(packed(exact, "bf16", round)))
+    start = model_in(message.content)
     reply = call_next(message, context)
-    reply.content["arrays"] = rounded(reply.content["arrays"], context.node_id)
+    update = packed(model_in(reply.content), "update:int8", round, start)
+    reply.content["arrays"] = record_of(unpacked(update, exact))
     return reply

@@ -10,6 +10,7 @@ uses this package's codecs: the server sends its model in bf16, and the sites th
 from __future__ import annotations
 
 import json
+import random
 import sys
 from importlib import import_module
 from pathlib import Path
@@ -106,6 +107,7 @@ def serve(job: Job) -> None:
     server_app, config = import_module("fashion.server_app"), job.config
     images, labels = server_app.data.load("t10k", config["data-dir"])
     count = config["test-images"]
+    random.seed(config["seed"])  # for Flower's samples
 
     class Strategy(FedAvgM if job.server_momentum else FedAvg):
         def configure_fit(

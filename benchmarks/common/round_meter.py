@@ -1,13 +1,15 @@
-"""Measures the wall time and the CPU time of real rounds, between evaluations at the server."""
+"""Measures the wall time and the CPU time of a real run, from its start to each evaluation."""
 
 from __future__ import annotations
 
 import os
+import time
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
 from operator import sub
 from pathlib import Path
+from typing import NamedTuple
 
 from harness.local_processes import processes_of, read
 
@@ -16,8 +18,8 @@ _BRIEF_S = 0.5  # a process with less CPU time does no work of a round
 
 
 @dataclass(frozen=True)
-class RoundTimes:
-    """The seconds of a round, the CPU seconds of all sites together, and those of the server.
+class Times:
+    """The seconds of a period, the CPU seconds of all sites together, and those of the server.
 
     ``busy`` is the share of the time in which the machine's cores have worked, for any program.
     """
@@ -27,48 +29,65 @@ class RoundTimes:
     server_cpu_s: float
     busy: float
 
+    def unslowed_s(self, slowdown: float) -> float:
+        """Return the seconds with a core for each site. The server's work was not slowed."""
+        return self.server_cpu_s + (self.wall_s - self.server_cpu_s) / slowdown
+
+
+class _Reading(NamedTuple):
+    at: float
+    ticks: tuple[int, int]
+    cpu_s: Counter[tuple[str, int]]
+
 
 class RoundMeter:
     """Watches the programs whose home is in ``folder``; call :meth:`poll` every ``POLL_S``.
 
-    The server appends the round and the time of each evaluation to ``log``.
+    The app appends its trainings and evaluations to ``log``. The start, which counts as round 0,
+    ends when the last of ``num_trainers`` sites begins to train.
     """
 
-    def __init__(self, folder: Path, log: Path) -> None:
+    def __init__(self, folder: Path, log: Path, num_trainers: int) -> None:
         self._folder = folder
         self._log = log
-        self._cpu_s: dict[int, Counter[tuple[str, int]]] = {}  # by round
-        self._ticks: dict[int, tuple[int, int]] = {}
+        self._num_trainers = num_trainers
+        self._began_at = time.time()
+        self._readings: dict[int, _Reading] = {}
+
+    @property
+    def rounds(self) -> list[int]:
+        """The rounds that the server has evaluated so far."""
+        return [round for round in list(self._readings) if round]
+
+    @property
+    def start_s(self) -> float:
+        """The wall time of the start."""
+        return self._readings[0].at - self._began_at
 
     def poll(self) -> None:
-        """Read the CPU clocks if the server has evaluated another round."""
-        evaluations = self._evaluations()
-        if evaluations and (round := evaluations[-1][0]) not in self._cpu_s:
-            self._ticks[round] = _machine_ticks()
-            self._cpu_s[round] = _cpu_seconds(self._folder)
+        """Read the clocks if the start has ended, or the server has evaluated another round."""
+        *lines, _ = read(self._log).split("\n")  # the last one may be incomplete
+        trainers = set()
+        for kind, number, at in map(str.split, lines):
+            if kind == "site":
+                trainers.add(number)
+            is_due = int(number) > 0 if kind == "round" else len(trainers) == self._num_trainers
+            round = int(number) if kind == "round" else 0
+            if is_due and round not in self._readings:
+                reading = _Reading(float(at), _machine_ticks(), _cpu_seconds(self._folder))
+                self._readings[round] = reading
 
-    def times(self) -> RoundTimes:
-        """Return the means from the first evaluated round on, which leaves out the start."""
-        (first, began), *_, (last, ended) = self._evaluations()
-        # At the last evaluation, programs may have ended before their clocks were read.
-        rounds = sorted(self._cpu_s.keys() - {last})
-        before, after = self._cpu_s[rounds[0]], self._cpu_s[rounds[-1]]
-        if lost := [key for key in before.keys() - after.keys() if before[key] > _BRIEF_S]:
+    def until(self, round: int) -> Times:
+        """Return the times from the end of the start to the evaluation of a round."""
+        before, after = self._readings[0], self._readings[round]
+        ended = before.cpu_s.keys() - after.cpu_s.keys()
+        if lost := [key for key in ended if before.cpu_s[key] > _BRIEF_S]:
             raise RuntimeError(f"Processes have ended during the measured rounds: {lost}")
         spent: Counter[str] = Counter()
-        for (role, _), seconds in (after - before).items():
+        for (role, _), seconds in (after.cpu_s - before.cpu_s).items():
             spent[role] += seconds
-        num_rounds = rounds[-1] - rounds[0]
-        wall_s = (ended - began) / (last - first)
-        idle, total = map(sub, self._ticks[rounds[-1]], self._ticks[rounds[0]])
-        return RoundTimes(
-            wall_s, spent["sites"] / num_rounds, spent["server"] / num_rounds, 1 - idle / total
-        )
-
-    def _evaluations(self) -> list[tuple[int, float]]:
-        *lines, _ = read(self._log).split("\n")  # the last one may be incomplete
-        rows = (line.split() for line in lines)
-        return [(int(round), float(at)) for round, at in rows if round != "0"]
+        idle, total = map(sub, after.ticks, before.ticks)
+        return Times(after.at - before.at, spent["sites"], spent["server"], 1 - idle / total)
 
 
 def _machine_ticks() -> tuple[int, int]:
