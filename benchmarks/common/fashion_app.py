@@ -45,16 +45,19 @@ def paced(train):
     def call(model, batches, rate):
         import os, time
 
-        began = time.time()
+        began, cpu_s = time.time(), time.thread_time()
         with open({log!r}, "a") as log:
             print("site", os.getpid(), began, file=log)
         loss = train(model, batches, rate)
-        time.sleep(max(0, began + len(batches) * {step_s} - time.time()))
+        seconds = max(len(batches) * {step_s}, time.thread_time() - cpu_s)
+        time.sleep(max(0, began + seconds * {slowdown} - time.time()))
         return loss
 
     return call
 
 
+# Whenever a site first trains, torch's lazy imports belong to the start.
+train(model_with(ResNet18().state_dict()), [(torch.zeros(1, 28, 28), torch.zeros(1).long())], 0.1)
 train = paced(train)
 """
 SAVE_MODELS = """
@@ -141,17 +144,18 @@ class ConvertedApp:
         state = self._task.pretrained(self._files["weights"])
         return {name: tensor.numpy() for name, tensor in state.items()}
 
-    def export(self, recipe: Recipe, folder: Path, log: Path, step_s: float) -> Path:
-        """Copy the app to ``folder`` for a deployment, whose local steps take ``step_s`` or more.
+    def export(self, recipe: Recipe, folder: Path, log: Path, slowdown: float) -> Path:
+        """Copy the app to ``folder`` for a deployment, in which the local steps are slowed.
 
-        Its trainings and evaluations are appended to ``log``. An evaluation only saves its model
-        for :meth:`accuracy`, so that a method is not charged for the race's own measurements.
+        Before that, a step takes its CPU time, but at least ``STEP_S``. The trainings and the
+        evaluations are appended to ``log``. An evaluation only saves its model for
+        :meth:`accuracy`, so that a method is not charged for the race's own measurements.
         """
         self.write(recipe)
         shutil.copytree(self.folder, folder)
         for file, addition in ((SERVER_FILE, SAVE_MODELS), (TASK_FILE, PACE_STEPS)):
             with (folder / file).open("a") as code:
-                code.write(addition.format(log=str(log), step_s=step_s))
+                code.write(addition.format(log=str(log), step_s=STEP_S, slowdown=slowdown))
         return folder
 
     def accuracy(self, log: Path, round: int, num_images: int) -> float:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from common.fashion_app import STEP_S, WITH_SERVER, Config, ConvertedApp, Recipe, newest_run
+from common.fashion_app import WITH_SERVER, Config, ConvertedApp, Recipe, newest_run
 from common.fashion_curves import Rules
 from common.fashion_scripts import Job
 from common.nat_variants import join_options, kinds_of
@@ -83,7 +83,7 @@ def race(
         machines = {name: host.machine for name, host in hosts.items()}
         folder = stack.enter_context(private_folder())
         log = folder / "events.log"
-        copy = app.export(recipe, folder / "app", log, STEP_S * slowdown)
+        copy = app.export(recipe, folder / "app", log, slowdown)
         has_server = recipe.line == WITH_SERVER
         if not has_server:
             deployment = Deployment(stack, folder, machines, logs)

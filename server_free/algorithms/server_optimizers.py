@@ -15,7 +15,7 @@ in each round. So it is in a further ``start`` of the same strategy object, whic
 moments at the end of its first run. With a checkpoint, the nodes always take the step.
 
 If the project reads every round's model, the ServerApp gets the compressed mean and takes the same
-step. After a round that it has not read, or a resume, it lacks the moments and gets whole models.
+step. Once it has missed a step, it lacks the moments, and gets whole models.
 
 The ServerApp's model reaches the nodes uncompressed. Its optimizer would mistake a rounding error
 in that model for a part of the next d, and an adaptive step can be much larger than d.

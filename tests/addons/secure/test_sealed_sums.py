@@ -32,7 +32,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("running_clock", "patien
 NODES, SIZE = 4, 25_000
 
 
-def run(grid, nodes=NODES, rounds=3, dtype="f4", inner=None, unread=(), **options):
+def run(grid, nodes=NODES, rounds=3, dtype="f4", inner=None, unread=(), idle=(), **options):
     """Return the result, and the models that the ServerApp has read and the sites have trained."""
     app, read, given = CrashingApp(mods=[gossip_mod]), {}, {}
 
@@ -41,7 +41,9 @@ def run(grid, nodes=NODES, rounds=3, dtype="f4", inner=None, unread=(), **option
         node, round = context.node_config["partition-id"], message.content["config"]["server-round"]
         (model,) = message.content["arrays"].to_numpy_ndarrays()
         given.setdefault(round - 1, set()).add(model.tobytes())
-        change = 1e-3 * np.random.default_rng([node, round]).standard_normal(SIZE)
+        change = (
+            1e-3 * (round not in idle) * np.random.default_rng([node, round]).standard_normal(SIZE)
+        )
         metrics = MetricRecord({"num-examples": 1 + node})
         content = {"arrays": ArrayRecord([model + change.astype(dtype)]), "metrics": metrics}
         return Message(RecordDict(content), reply_to=message)
@@ -86,6 +88,13 @@ def test_with_an_optimizer_the_server_takes_the_step_from_the_parts(hosts, kind,
     assert found == dict.fromkeys((1, 2, 3), in_parts(NODES))
     assert "cannot be used" not in caplog.text
     assert real.digest == run({}, inner=kind(fraction_evaluate=0), codec=codec).digest
+
+
+def test_a_round_without_any_change_keeps_the_server_in_step(hosts, caplog):
+    with arrivals() as found:
+        run(over_grpc(hosts), inner=FedAvgM(server_momentum=0.6, fraction_evaluate=0), idle=[2])
+    assert found == {1: in_parts(NODES), 2: in_parts(0), 3: in_parts(NODES)}
+    assert "cannot be used" not in caplog.text
 
 
 def test_after_an_unread_step_the_server_gets_whole_models(hosts, caplog):

@@ -209,6 +209,17 @@ def test_int4_takes_more_bits_for_blocks_that_cancel():
     assert np.std(mean - start - changes.mean(axis=0)) < 0.2 * np.std(changes.mean(axis=0))
 
 
+def test_frozen_and_tied_arrays_have_no_bounds_of_blocks():
+    frozen, head = np.random.default_rng(0).standard_normal((2, SIZE), np.float32)
+    options = ExchangeOptions(
+        roles=find_roles({"frozen": frozen, "head": head, "tied": head}, {}),
+        masks=Masks(update_bits=4),
+    )
+    base = StartModel({"frozen": frozen, "head": head + 1, "tied": head + 1})
+    (bounds,) = survey_of(base, base.model, 1.0, options).body
+    assert bounds.size == -(-SIZE // 256)
+
+
 def test_a_run_with_secure_surveys_no_blocks():
     base = StartModel({"w": np.ones(SIZE, np.float32)})
     options = ExchangeOptions(secure=Secure(count_key="n", update_bits=4))

@@ -132,6 +132,7 @@ def failing(error):
         ({}, {"evaluates": 1.0}, 3),
         ({}, {"kind": Shrinks}, 4),
         ({}, {"kind": partial(FedAvgM, server_momentum=0.6)}, 4),
+        ({}, {"kind": partial(FedAvgM, server_momentum=0.6), "evaluates": 1.0}, 4),
         ({"unread": [2]}, {"kind": FedAdam}, 1),
         ({"unread": [2]}, {}, 2),
         ({"during_training": failing(ValueError())}, {}, 4),

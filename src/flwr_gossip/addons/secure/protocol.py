@@ -38,7 +38,8 @@ mask. The first roster is a majority of the members that have not declined, and 
 many or three, so a member that is cut off never takes its own input for the sum. A network that
 splits during a sum may thus give two results, which have no input in common. A member that restarts
 has forgotten what it has sent, and must decline. Like the rule above, this has had no outside
-review. The survey is exempt: two of them show only a member's rough bounds.
+review. The survey is exempt: two of them show only a member's rough bounds, with
+int4 those of each block.
 
 **Differences from the paper.** The primitives are X25519, HKDF and AES-256-CTR from
 ``cryptography``.
@@ -230,7 +231,7 @@ class Member:
     input_for : callable
         Returns its input for a group, in new arrays. All members' inputs need the same shape.
     secret : bytes
-        The source of all its keys. It is never stored, and never used for another sum.
+        The source of all its keys. It is never stored, and serves only one survey and its sum.
     shortage_in : callable, optional
         Returns why the statements of a group rule out a sum, or "".
 

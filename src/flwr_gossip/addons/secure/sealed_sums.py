@@ -117,7 +117,8 @@ class SealedSum(NamedTuple):
 
     def packed(self, start: Model | None, is_in_parts: bool) -> bytes:
         """Serialize this sum for the ServerApp, with the ``start`` if it lacks that."""
-        total = quick_digest(_numbered(self.total)) if is_in_parts else _part(self.total)
+        has_parts = is_in_parts and self.total
+        total = quick_digest(_numbered(self.total)) if has_parts else _part(self.total)
         arrays = None if start is None else [(a.shape, raw_bytes(a)) for a in start.values()]
         return msgspec.msgpack.encode(_Packed(self.header, total, arrays))
 
@@ -132,6 +133,7 @@ def unpack_sum(
     parts: Mapping[int, bytes | memoryview],
     signature: Signature,
     max_members: int,
+    is_sealed: bool = True,
 ) -> tuple[SealedSum, Model | None]:
     """Undo :meth:`SealedSum.packed`, given node -> its part; raises ``WireError`` if invalid."""
     try:
@@ -144,7 +146,7 @@ def unpack_sum(
                 raise LookupError(f"no part has arrived from {node_list(missing)}")
             bodies = (_body(msgspec.msgpack.decode(parts[node], type=_Part)) for node in members)
             total = tuple(map(np.concatenate, zip(*bodies, strict=True)))
-            if packed.header.public_keys and quick_digest(_numbered(total)) != packed.total:
+            if is_sealed and quick_digest(_numbered(total)) != packed.total:
                 raise ValueError("the parts do not have the digest of the node's sum")
         else:
             total = _body(packed.total)

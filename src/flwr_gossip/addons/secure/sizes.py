@@ -72,7 +72,9 @@ class SumSizes:
         update = _steps(size, self._about, self._head_words, body_bytes)
         if self.secure and self.secure.noise:
             return update
-        survey = _steps(size, self._about, self._survey_words, self._bounds_bytes, is_survey=True)
+        # Frozen arrays have neither an update nor bounds.
+        bounds_bytes = self._bounds_bytes * body_bytes // max(1, self.body_bytes(size))
+        survey = _steps(size, self._about, self._survey_words, bounds_bytes, is_survey=True)
         return survey + update[1:]  # the hellos serve both sums
 
     def of_evaluation(self, nodes: Collection[int]) -> MeanSteps:

@@ -192,11 +192,17 @@ class StartModel:
         return (np.concatenate(arrays),) if arrays else ()
 
     def _in_blocks(self, update_bits: int, roles: Roles) -> dict[str, slice]:
-        """Return the arrays with a scale for each block, each with its place in a survey's body."""
+        """Return the arrays with a scale for each block, each with its place in a survey's body.
+
+        Once training has begun, an array that still has its initial bits is probably frozen.
+        """
+        names = self._compressed(update_bits, roles).keys() if update_bits == _INT4 else ()
+        trained = [name for name in names if not roles.is_unchanged(name, self.model[name])]
         places, start = {}, 0
-        for name in self._compressed(update_bits, roles) if update_bits == _INT4 else ():
-            places[name] = slice(start, start + block_bounds.num_blocks(self._flat[name].size))
-            start = places[name].stop
+        for name in trained or names:
+            if name not in self.twins:
+                places[name] = slice(start, start + block_bounds.num_blocks(self._flat[name].size))
+                start = places[name].stop
         return places
 
     def _measure(self, name: str, new: Array, weight: float) -> tuple[Findings, bool]:

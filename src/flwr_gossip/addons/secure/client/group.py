@@ -126,7 +126,7 @@ class SecureGroup:
         if self.secure.site_metrics:
             return evaluation
         if model is None or evaluation is None or evaluation.fault:
-            transport_of(self.session, round, Purpose.EVALUATION).decline()
+            transport_of(self.session, round, Purpose.EVALUATION).decline(frozenset())
             return evaluation
         run = self.session.run
         local_input = Input.of_evaluation(

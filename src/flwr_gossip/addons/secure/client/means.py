@@ -27,6 +27,7 @@ from flwr_gossip.addons.secure.sealed_sums import Header, SealedSum, pack_part
 from flwr_gossip.addons.secure.updates import StartModel
 from flwr_gossip.server_free.arrays.checksums import quick_digest
 from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.errors import ModelError
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.messages.leases import Absences
 from flwr_gossip.server_free.peers.client.connect import PeerClient
@@ -102,7 +103,7 @@ class MaskedMeans:
             if not addend.remaining:
                 is_whole = isinstance(end, Opened) and params.planned == {*end.group.members}
                 if not is_whole and survey + 1 < SURVEYS:  # others may have lost more members
-                    replace(transport, purpose=Purpose.SURVEY, survey=survey + 1).decline()
+                    replace(transport, purpose=Purpose.SURVEY, survey=survey + 1).decline(planned)
                 break
             least = min(SMALLEST_GROUP, len(addend.remaining))
             params = replace(params, planned=addend.remaining, quorum=least, counts_quorum=False)
@@ -113,7 +114,7 @@ class MaskedMeans:
 
     def decline(self, round: int) -> None:
         """Stay out of the round's sum, so that nobody waits for this node."""
-        self._transport(round, Purpose.SURVEY).decline()
+        self._transport(round, Purpose.SURVEY).decline(frozenset())
 
     def roll_call(self, round: int, nodes: Collection[int], own: Lack | None) -> dict[int, Lack]:
         """Return the entries of the ``nodes``, given this node's ``own``.
@@ -151,10 +152,17 @@ class _Addend:
     _survey: Vector = field(default=Vector(()))
     _weights: dict[int, float] = field(default_factory=dict)  # of the survey's members
     _about: bytes = field(init=False)
+    _prepared: Vector | None = None  # the input to the survey, if all members have this start
 
     def __post_init__(self) -> None:
         about = _About(self.term.weight, quick_digest(self.term.base.model))
         self._about = msgspec.msgpack.encode(about)
+        # Two members that die between their parts and their releases lose the sum. That time is
+        # short only if nobody computes between the hellos and the parts.
+        with suppress(ModelError):  # the members may turn out to have another start
+            self._prepared = survey_of(
+                self.term.base, self.term.model, self.term.weight, self.options
+            )
 
     def member(self, params: SumParams, input_for: Callable[[Group], Vector]) -> Member:
         return Member(self.node, params, True, self._about, input_for, shortage_in=self._shortage)
@@ -164,6 +172,9 @@ class _Addend:
         is_common = len({about.base for about in abouts.values()}) == 1
         self._base = self.term.base if is_common else StartModel.unknown(self.term.base.model)
         self._weights = {node: about.weight for node, about in abouts.items()}
+        prepared, self._prepared = self._prepared, None  # it is masked in place
+        if prepared and is_common:
+            return prepared
         return survey_of(self._base, self.term.model, self.term.weight, self.options)
 
     def bodies(self, surveyed: Opened, is_exact: bool) -> Bodies:
@@ -185,7 +196,7 @@ class _Addend:
         """Store nothing: without a ledger, only this client knows what it has sent."""
 
     def described(self, end: Opened) -> SealedSum:
-        """Return the sum with all that decodes it. Of an open one, only the parts are masked."""
+        """Return the sum with all that decodes it. Of an open one, only the parts were masked."""
         header = Header(
             survey=head_bytes(self._survey.head),
             bounds=b"".join(self._survey.body),
@@ -197,7 +208,7 @@ class _Addend:
             is_common=self._base.is_common,
             is_exact=self.lacks_terms(end.group),
         )
-        return SealedSum(header, end.total.body if end.public_keys else ())
+        return SealedSum(header, end.total.body)
 
     def _shortage(self, group: Group) -> str:
         if self.absences().is_spoiled:  # a sum could not be repeated with the node that it lacks

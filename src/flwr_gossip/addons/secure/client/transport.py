@@ -80,7 +80,7 @@ class Transport:
             received = self._receive(position, senders)
             upcoming = member.receive(received if position else self._with_given_up(received))
             del received
-        self._leave(num_done, planned)
+        self.decline(planned, num_done)
         return upcoming
 
     def exchange(self, message: SumMessage, nodes: Collection[int]) -> dict[int, SumMessage]:
@@ -97,14 +97,11 @@ class Transport:
         sent = {node: hello for node, hello in hellos.items() if not isinstance(hello.note, Pass)}
         return dict.fromkeys(self.given_up() - {self.peer_client.context.node}, PASS) | sent
 
-    def decline(self, planned: frozenset[int] = frozenset()) -> None:
-        """Tell the members that this node does not take part; a sum of updates needs them all."""
-        self._leave(0, planned)
-
-    def _leave(self, num_done: int, planned: frozenset[int]) -> None:
+    def decline(self, planned: frozenset[int], num_done: int = 0) -> None:
         """Publish passes for the rest of this attempt, and the next hello: no later one is read."""
-        # A sum of updates may begin without hellos, so its members would wait for later steps.
-        next_hello = -(-max(num_done, self.purpose == Purpose.UPDATE) // _STEPS) * _STEPS
+        # A sum of updates begins without hellos, so its members are in the first attempt already.
+        position = max(num_done, Step.PARTS) if self.purpose == Purpose.UPDATE else num_done
+        next_hello = -(-position // _STEPS) * _STEPS
         positions = range(num_done, min(next_hello + 1, ATTEMPTS * _STEPS))
         if passes := list(self._passes(positions, planned)):
             self.peer_client.publish_all(passes)

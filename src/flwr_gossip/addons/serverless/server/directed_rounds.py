@@ -106,7 +106,8 @@ class DirectedRounds(Rounds):
         self._node_steps = node_steps
         if node_steps:
             node_steps.on_step = self._set_step
-            self._store.reads_first = run.spec.is_masked and strategy.strategy_info.reads_results
+            info = strategy.strategy_info
+            self._store.reads_first = info.reads_results or info.setting.has_on_round
         self._trained: TrainedModels | None = None
         self._is_complete = True
         self._stepped: list[ModelRef] = []  # the optimizer's results since the last training

@@ -90,13 +90,13 @@ class MeanChanges:
         if isinstance(optimizer, ServerOptimizer):
             digest, change = bytes(change[:_DIGEST_BYTES]), change[_DIGEST_BYTES:]
         try:
-            if masks and (mean.sealed or answers.reports[sender].part is not None):
+            if masks:
                 parts = {n: r.part for n, r in answers.reports.items() if r.part is not None}
                 max_members = answers.reports[sender].request.run.plan_content.num_nodes
-                summed, sent = unpack_sum(change, parts, mean.summed(spec.signature), max_members)
-                key = mean.sealed.key if mean.sealed else ""
+                arrays, key = mean.summed(spec.signature), mean.sealed.key if mean.sealed else ""
+                summed, sent = unpack_sum(change, parts, arrays, max_members, is_sealed=bool(key))
                 model = summed.mean(key, sent or start, masks.update_bits, roles)
-                check_signature(roles.ungrown(model), mean.summed(spec.signature), "it")
+                check_signature(roles.ungrown(model), arrays, "it")
             else:
                 model = unpack_mean(change, start, from_record(spec.initial.shared))
             if isinstance(optimizer, ServerOptimizer):
