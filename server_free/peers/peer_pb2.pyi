@@ -61,7 +61,7 @@ class Header(_message.Message):
     def __init__(self, nbytes: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[Tensor, _Mapping]]] = ..., chunk_bytes: _Optional[int] = ..., crc32: _Optional[_Iterable[int]] = ..., metadata: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
-    __slots__ = ("protocol", "training", "id", "requester", "segment", "silence_s", "run", "nonce", "token", "challenge", "oldest", "members_version", "room")
+    __slots__ = ("protocol", "training", "id", "requester", "segment", "silence_s", "run", "nonce", "token", "challenge", "oldest", "members_version", "room", "was_fast")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     TRAINING_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
@@ -75,6 +75,7 @@ class FetchRequest(_message.Message):
     OLDEST_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_VERSION_FIELD_NUMBER: _ClassVar[int]
     ROOM_FIELD_NUMBER: _ClassVar[int]
+    WAS_FAST_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     training: str
     id: ModelId
@@ -88,7 +89,8 @@ class FetchRequest(_message.Message):
     oldest: int
     members_version: int
     room: int
-    def __init__(self, protocol: _Optional[int] = ..., training: _Optional[str] = ..., id: _Optional[_Union[ModelId, _Mapping]] = ..., requester: _Optional[int] = ..., segment: _Optional[str] = ..., silence_s: _Optional[float] = ..., run: _Optional[bytes] = ..., nonce: _Optional[bytes] = ..., token: _Optional[bytes] = ..., challenge: _Optional[bytes] = ..., oldest: _Optional[int] = ..., members_version: _Optional[int] = ..., room: _Optional[int] = ...) -> None: ...
+    was_fast: bool
+    def __init__(self, protocol: _Optional[int] = ..., training: _Optional[str] = ..., id: _Optional[_Union[ModelId, _Mapping]] = ..., requester: _Optional[int] = ..., segment: _Optional[str] = ..., silence_s: _Optional[float] = ..., run: _Optional[bytes] = ..., nonce: _Optional[bytes] = ..., token: _Optional[bytes] = ..., challenge: _Optional[bytes] = ..., oldest: _Optional[int] = ..., members_version: _Optional[int] = ..., room: _Optional[int] = ..., was_fast: bool = ...) -> None: ...
 
 class ProbeRequest(_message.Message):
     __slots__ = ("protocol", "training", "requester", "holder", "run", "nonce", "token", "address", "members_version")

@@ -153,11 +153,13 @@ def fetch_request(
     challenge: bytes = b"",
     oldest: int = 0,
     room: int = 0,
+    was_fast: bool = False,
 ) -> pb.FetchRequest:
     """Return a request with a new nonce and the token for the peer's ``challenge``.
 
     If ``oldest`` is positive, the slot's newest model will do if it is from that round or later. If
-    ``room`` is positive, the peer sends only the header of a model with more bytes.
+    ``room`` is positive, the peer sends only the header of a model with more bytes. With
+    ``was_fast``, it begins with large messages.
     """
     key, nonce = context.key, make_nonce()
     return pb.FetchRequest(
@@ -173,6 +175,7 @@ def fetch_request(
         challenge=challenge,
         oldest=oldest,
         room=room,
+        was_fast=was_fast,
         members_version=context.members.version,
     )
 

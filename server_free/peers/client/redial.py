@@ -30,6 +30,7 @@ from typing import Any, Literal
 
 import grpc
 
+from flwr_gossip.server_free.arrays.serialization import CHUNK_BYTES
 from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.event_loop import Tasks
@@ -50,6 +51,8 @@ TCP resends its SYN at doubling intervals, so an old attempt may notice the end 
 late.
 """
 _RETRY_S = 0.5
+FAST_BYTES_PER_S, STAYS_FAST_S = 2e6, 60.0
+"""After a transfer at this speed, those within this time begin with large messages."""
 
 
 @dataclass(eq=False)
@@ -68,6 +71,7 @@ class PeerChannel:
     dialled_at: float = 0.0  # of the latest attempt to replace it
     backoff_s: float = 0.0  # from then to the next attempt, if it stays silent
     knocked_at: float = 0.0  # of the latest attempt, including knocks
+    fast_until: float = 0.0  # until then, the peer may begin with large messages
 
     def __post_init__(self) -> None:
         self.fetch = raw_fetch(self.channel)
@@ -76,6 +80,12 @@ class PeerChannel:
     def mark_alive(self) -> None:
         """Record that something has arrived."""
         self.last_seen_at = self.silent_since = time.monotonic()
+
+    def time_transfer(self, nbytes: int, seconds: float) -> None:
+        """Record the speed of a transfer. Its first chunk may have come with its header."""
+        if nbytes >= 2 * CHUNK_BYTES:
+            is_fast = nbytes - CHUNK_BYTES > FAST_BYTES_PER_S * seconds
+            self.fast_until = time.monotonic() + STAYS_FAST_S if is_fast else 0.0
 
     async def close(self) -> None:
         """End the streams and the connection."""

@@ -15,7 +15,6 @@ import math
 from typing import NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
 from flwr_gossip.server_free.compression.block_int8 import BLOCK
 
@@ -61,7 +60,7 @@ def num_blocks(size: int) -> int:
     return -(-size // BLOCK)
 
 
-def integers(new: Array, old: Array, weight: float, peak: float) -> NDArray[np.uint64]:
+def integers(new: Array, old: Array, weight: float, peak: float) -> Array:
     """Return a member's input for an array, whose start ``old`` has the largest number ``peak``."""
     largest, counts = [], []
     for span in spans(new.size):
@@ -75,7 +74,7 @@ def integers(new: Array, old: Array, weight: float, peak: float) -> NDArray[np.u
     fraction, exponent = np.frexp(np.fmin(scaled, _MOST_UNITS))
     units = np.ceil(np.ldexp(np.ceil(16 * fraction), exponent - 4)).astype(DTYPE)
     changed = (np.concatenate(counts) + _COUNT_STEP - 1) // _COUNT_STEP
-    return units << np.uint64(_COUNT_BITS) | changed
+    return np.asarray(units << np.uint64(_COUNT_BITS) | changed)
 
 
 def _unit(peak: float) -> float:

@@ -264,7 +264,7 @@ def spans(size: int) -> list[slice]:
     return [slice(start, start + BLOCK) for start in range(0, size, BLOCK)]
 
 
-def for_each_number(values: float | Floats, span: slice, size: int) -> float | Floats:
+def for_each_number(values: float | Array, span: slice, size: int) -> float | Array:
     """Return the values for the ``size`` numbers of a span, given one or one for each block."""
     if isinstance(values, float):
         return values

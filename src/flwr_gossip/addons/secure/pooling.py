@@ -259,11 +259,10 @@ def open_mean(
     ``members`` returns each node with its model and its weight. It is called twice, so that it can
     read large models one at a time. Raises ``ModelError`` if a model has diverged.
     """
-    surveys, weights = [], []
+    survey, weights = survey_of(base, base.model, 0.0, options), []
     for _, trained, weight in members():
-        surveys = [added_up([*surveys, survey_of(base, trained, weight, options)])]
+        survey = added_up([survey, survey_of(base, trained, weight, options)])
         weights.append(weight)
-    (survey,) = surveys
     bodies = Bodies.after_survey(base, survey, size, options, round)
     total = bodies.body(0, base.model, 0.0)
     for node, trained, weight in members():

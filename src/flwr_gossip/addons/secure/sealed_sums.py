@@ -34,6 +34,7 @@ from . import block_bounds
 from .keys import sealed_mask
 from .masks import Body, Vector, head_from, masked
 from .messages import SecretByNode
+from .pooling import Bodies
 from .updates import StartModel
 
 _Part = list[tuple[Literal[1, 2, 4, 8], memoryview]]
@@ -71,10 +72,11 @@ class _Packed(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
 
 
 class SealedSum(NamedTuple):
-    """The masked ``total`` of a sum."""
+    """The masked ``total`` of a sum. A member that still has its ``bodies`` decodes it faster."""
 
     header: Header
     total: Body
+    bodies: Bodies | None = None
 
     def mean(self, key: str, start: Model, update_bits: int, roles: Roles) -> Model:
         """Return the mean of the arrays in ``start``; raises ``WireError`` or ``ModelError``.
@@ -94,6 +96,8 @@ class SealedSum(NamedTuple):
             head = masked(Vector(head_from(header.head) if key else (0,), total), (), keys).head
             if key and head != (len(keys),):
                 raise ValueError("the masks did not cancel")
+            if self.bodies:
+                return self.bodies.mean(total, header.weight)
             grown = {name: np.zeros(n, start[name].dtype) for name, n in header.grown.items()}
             start = {**start, **grown}
             base = StartModel(start) if header.is_common else StartModel.unknown(start)

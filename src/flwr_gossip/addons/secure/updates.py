@@ -462,12 +462,13 @@ def _blocks(
     with np.errstate(all="ignore"):  # float32 is faster to compare
         limits = np.array(np.multiply(thresholds, unit if is_uniform else 1), old.dtype)
         limits = np.nextafter(limits, old.dtype.type(np.inf))
+        units = unit if isinstance(unit, float) else unit.astype(old.dtype)
     blocks, length = [], 0
     for span in spans(old.size):
         sizes = np.abs(old[span])
         if not is_uniform:
             with np.errstate(all="ignore"):
-                sizes = sizes / for_each_number(unit, span, sizes.size)
+                sizes /= for_each_number(units, span, sizes.size)
         subsets: list[Subset] = [ALL]
         length += sizes.size
         for limit in limits:

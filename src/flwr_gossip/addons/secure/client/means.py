@@ -152,6 +152,7 @@ class _Addend:
     _survey: Vector = field(default=Vector(()))
     _weights: dict[int, float] = field(default_factory=dict)  # of the survey's members
     _about: bytes = field(init=False)
+    _bodies: Bodies | None = None  # of the latest attempt
     _prepared: Vector | None = None  # the input to the survey, if all members have this start
 
     def __post_init__(self) -> None:
@@ -187,6 +188,7 @@ class _Addend:
         return len(group.members) < len(self._weights)
 
     def vector(self, group: Group, bodies: Bodies) -> Vector:
+        self._bodies = bodies
         return Vector((), bodies.body(self.node, self.term.model, self.term.weight))
 
     def total_weight(self, opened: Opened) -> float:
@@ -199,7 +201,7 @@ class _Addend:
         """Return the sum with all that decodes it. Of an open one, only the parts were masked."""
         header = Header(
             survey=head_bytes(self._survey.head),
-            bounds=b"".join(self._survey.body),
+            bounds=b"".join(ring.data for ring in self._survey.body),
             size=len(self._weights),
             weight=self.total_weight(end),
             head=head_bytes(end.total.head),
@@ -208,7 +210,7 @@ class _Addend:
             is_common=self._base.is_common,
             is_exact=self.lacks_terms(end.group),
         )
-        return SealedSum(header, end.total.body)
+        return SealedSum(header, end.total.body, self._bodies)
 
     def _shortage(self, group: Group) -> str:
         if self.absences().is_spoiled:  # a sum could not be repeated with the node that it lacks

@@ -18,6 +18,7 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
+from flwr_gossip.addons.secure.pooling import Bodies
 from flwr_gossip.addons.secure.protocol import Skipped
 from flwr_gossip.addons.secure.sealed_sums import SealedSum
 from flwr_gossip.clients.exchange.averaging import Averaging, Mixed, MixingScope, SentModel
@@ -46,13 +47,17 @@ _START_AT = "start-at"
 
 @dataclass(slots=True)
 class _CachedStart:
-    """Keeps a start between orders: reading it from the peer costs as much CPU as a transfer."""
+    """Keeps a start between orders: reading it from the peer costs as much CPU as a transfer.
+
+    ``bodies`` has the decoder of the latest sealed sum from that start, under the sum's id.
+    """
 
     key: tuple[object, ...]
     model: Model
+    bodies: dict[ModelId, Bodies | None]
 
     def close(self) -> None:
-        self.model = {}
+        self.model, self.bodies = {}, {}
 
 
 @dataclass(slots=True)
@@ -97,7 +102,7 @@ class OrderedMean(Averaging):
             raise PeerError(f"it has no part in a masked mean of round {round}.")
         models = {own_slot: self._read(self._id(round, own_slot, Kind.TRAINED)) for own_slot in own}
         signature, weight = self.publisher.parts.signature, math.fsum(own.values())
-        start = self._start_of(models[min(own)])
+        start = self._start_of(models[min(own)]).model
         digest = ModelMetadata.of(models[min(own)], node, signature).start
         trained = mean_of_slots(models, own, self.means.options.roles)
         term = Term.of(trained, start, weight, order.model.summed(signature))
@@ -134,8 +139,10 @@ class OrderedMean(Averaging):
         if not (model.sealed and node in model.sealed.holders and options.masks):
             return None
         with suppress(GossipError):  # the ServerApp asks another member
-            stored = self._read(self._id(model.round, model.sealed.slot, Kind.SEALED))
-            sealed, start = SealedSum.of_model(stored), self._start_of(stored)
+            stored = self._read(id := self._id(model.round, model.sealed.slot, Kind.SEALED))
+            cached = self._start_of(stored)
+            start = cached.model
+            sealed = SealedSum.of_model(stored)._replace(bodies=cached.bodies.get(id))
             if not model.sealed.key:
                 self._pack = partial(self._packed, sealed, start, is_in_parts=False)
                 return Mixed(dict(start), next_round=0)
@@ -159,7 +166,7 @@ class OrderedMean(Averaging):
         id = self._id(self.order.model.round, self.order.model.number, Kind.SEALED)
         message = self._annotated(sealed.to_model(), ModelMetadata(missing_slots=absent))
         self.means.peer_client.publish(id, message, (), keep=True)
-        self._cache_start(self._start_at, start)
+        self._cache_start(self._start_at, start, {id: sealed.bodies})
 
     def _missing(self, slot: int, added: Set[int], mean: Mean | Skipped) -> list[MissingModel]:
         """Return the order's models that are not in the sum."""
@@ -179,22 +186,26 @@ class OrderedMean(Averaging):
         start_at = {_START_AT: msgspec.json.encode(self._start_at).decode()}
         return with_metadata(metadata.attached_to(message, ()), **start_at)
 
-    def _start_of(self, message: Model) -> Model:
+    def _start_of(self, message: Model) -> _CachedStart:
         """Return the start that a message names, and remove it from the cache."""
         self._start_at = msgspec.json.decode(raw_metadata_of(message)[_START_AT], type=ModelId)
         cache = current_resource_cache.get()
         cached = cache.take(_CachedStart) if cache else None
         if cached and cached.key == self._cache_key(self._start_at):
-            return cached.model
-        return self._shared(self._read(self._start_at))
+            return cached
+        return _CachedStart((), self._shared(self._read(self._start_at)), {})
 
     def _shared(self, start: Model) -> Model:
         """Return a start without the arrays beside it, such as a server optimizer's state."""
         return {spec.name: start[spec.name] for spec in self.publisher.parts.signature}
 
-    def _cache_start(self, id: ModelId | None, start: Model) -> None:
+    def _cache_start(
+        self, id: ModelId | None, start: Model, bodies: dict[ModelId, Bodies | None] | None = None
+    ) -> None:
         if cache := current_resource_cache.get():
-            cache.put(_CachedStart(self._cache_key(id), self._shared(start) if id else {}))
+            cache.put(
+                _CachedStart(self._cache_key(id), self._shared(start) if id else {}, bodies or {})
+            )
 
     def _cache_key(self, id: ModelId | None) -> tuple[object, ...]:
         context = self.means.peer_client.context
