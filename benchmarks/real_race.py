@@ -52,7 +52,8 @@ METHODS = {
     "Gossip, tuned": sparse(Setting(8, 0.15, 0.6, period=3)),
     "Teleportation, tuned": sparse(Setting(16, 0.08, 0.6, sampled=3, period=3)),
 }
-"""The tuned settings are the winners of tune_real_race.py."""
+"""Only the settings of FedAvgM and Gossip come from a search, among four settings each. The others
+are estimates, so put in the winners of tune_real_race.py before publishing a race."""
 LINKS = ("equal", "unequal", "fast server")
 SIMULATED_SEEDS, REAL_SEEDS = range(1, 8), range(1, 4)
 TIMED_EVALUATIONS = 3

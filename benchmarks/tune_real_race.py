@@ -2,7 +2,7 @@
 
     python benchmarks/tune_real_race.py [--data FOLDER] [--folder runs/real-race]
 
-benchmarks/README.md has the method. The search takes about 400 trainings, on a GPU if there is one.
+benchmarks/README.md has the method. The search takes about 170 trainings, on a GPU if there is one.
 Start the command once for each core, and the processes share the work. A later call runs only the
 trainings that ``curves.jsonl`` in the folder lacks.
 """

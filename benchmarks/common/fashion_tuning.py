@@ -16,13 +16,12 @@ from typing import NamedTuple
 from common.fashion_app import CONVERTED, FEDAVG, INT4, STEP_S, WITH_SERVER, Recipe
 from common.journal import work_through
 
-STAGES = ((36, range(100, 101)), (12, range(100, 103)), (4, range(100, 107)))
+STAGES = ((24, range(100, 101)), (4, range(100, 103)))
 """How many settings each stage compares, and on which seeds. The race has other seeds."""
 MOST_STEPS = 3000
 """A training of the search ends once all sites together have taken so many local steps."""
 MISS_FACTOR = 1.5
 """A training that misses the target counts as this many times its rounds."""
-MOMENTA = (0.0, 0.3, 0.6)
 _SPARSE = '"one-peer-exponential", strategy=strategy, codec="block-int8:lossy"'
 
 
@@ -77,28 +76,28 @@ def _grid(*values: Sequence[float]) -> list[Setting]:
     return [Setting(*setting) for setting in product(*values)]
 
 
-_WITH_ALL_SITES = _grid((8, 16, 24, 32), (0.04, 0.08, 0.15), MOMENTA)
+_WITH_ALL_SITES = _grid((8, 16, 24, 32), (0.04, 0.08, 0.15), (0.0, 0.4))
 METHODS = (
     Method(
         "FedAvgM",
         fedavgm,
-        _grid((12, 24, 48), (0.04, 0.08), MOMENTA, (2, 3)),
+        _grid((12, 24, 48), (0.04, 0.08), (0.0, 0.3), (2, 3)),
         lambda setting: 2.0 + 2.2 * setting.sampled,
     ),
     Method("serverless", partial(masked, CONVERTED), _WITH_ALL_SITES, lambda _: 11.0),
     # Its error is below 1 % of a step here, so it shares the trainings of the exact mean.
-    Method("update:int8", partial(masked, CONVERTED), _WITH_ALL_SITES, lambda _: 8.0),
-    Method("update:int4", partial(masked, INT4), _WITH_ALL_SITES, lambda _: 4.0),
+    Method("update:int8", partial(masked, CONVERTED), _WITH_ALL_SITES, lambda _: 8.5),
+    Method("update:int4", partial(masked, INT4), _WITH_ALL_SITES, lambda _: 5.0),
     Method(
         "Gossip",
         sparse,
-        _grid((4, 8, 16), (0.08, 0.15), MOMENTA, (0,), (2, 3)),
+        _grid((4, 8, 16), (0.08, 0.15), (0.3, 0.6), (0,), (2, 3)),
         lambda setting: 1.5 + 4.0 / setting.period,
     ),
     Method(
         "Teleportation",
         sparse,
-        _grid((8, 16, 32), (0.08, 0.15), MOMENTA, (3, 6), (3,)),
+        _grid((8, 16, 32), (0.08, 0.15), (0.3, 0.6), (3, 6), (3,)),
         lambda _: 4.0,
     ),
 )

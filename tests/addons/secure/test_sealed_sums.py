@@ -242,8 +242,8 @@ def test_after_a_wrong_part_the_server_fetches_the_mean(hosts, damage, caplog):
 def test_the_server_gets_the_keys_of_the_last_attempt_only(hosts):
     openings, unpack = [], mean_changes.unpack_sum
 
-    def note(*arguments):
-        sealed, start = unpack(*arguments)
+    def note(*arguments, **options):
+        sealed, start = unpack(*arguments, **options)
         openings.append(set(sealed.header.own_masks))
         return sealed, start
 

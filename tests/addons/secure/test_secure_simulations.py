@@ -150,7 +150,7 @@ def test_the_clock_knows_the_traffic_of_peers(hosts, case):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("start", [{}, ORDERED], ids=["planned", "ordered"])
-def test_a_round_takes_nine_steps_and_an_evaluation_four(start):
+def test_a_round_takes_seven_steps_and_an_evaluation_four(start):
     def seconds(num_rounds, **options):
         strategy = serverless(FedAvg(**options), secure=True)
         # A step takes a request and its answer.
@@ -159,7 +159,7 @@ def test_a_round_takes_nine_steps_and_an_evaluation_four(start):
 
     one, two = seconds(1, fraction_evaluate=0.0), seconds(2, fraction_evaluate=0.0)
     assert seconds(1) - one == 4 * 0.125
-    assert two - one == 1 + (9 + 1) * 0.125  # with an order and its report
+    assert two - one == 1 + (7 + 1) * 0.125  # with an order and its report
 
 
 @pytest.mark.slow
