@@ -261,6 +261,32 @@ def test_the_traffic_of_a_round_does_not_grow() -> None:
     assert long.bytes_through_server < 4 * short.bytes_through_server
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("num_active", [1, 2])
+def test_the_training_survives_the_loss_of_all_holders_of_the_last_round(num_active: int) -> None:
+    def strategy(seed: int) -> Teleportation:
+        return Teleportation(
+            num_active, "complete", seed=seed, fraction_evaluate=0.0, peer_timeout=2
+        )
+
+    def has_other_holders(seed: int) -> bool:
+        plan = strategy(seed).plan(5, 3)
+        return set(plan.active(2)).isdisjoint(plan.active(3))
+
+    seed, x0, calls = next(filter(has_other_holders, range(100))), initial("float64"), Calls()
+    with peers(5) as hosts:
+
+        def lose_machine(node: int, round: int) -> None:
+            if round == 3:
+                hosts[node].stop()
+                raise Crash("killed")
+
+        app = quadratic_app(calls, before_train=lose_machine)
+        result = play(strategy(seed), app, 5, 3, x0, grid=over_grpc(hosts))
+    trained = [local_update(z, node, 2) for (node, round), z in calls.given.items() if round == 2]
+    np.testing.assert_allclose(to_vector(result.arrays), np.mean(trained, axis=0), atol=1e-12)
+
+
 def test_a_node_that_returns_after_a_round_without_models_does_not_start_anew() -> None:
     x0 = initial("float64")
     calls = Calls()
