@@ -248,8 +248,8 @@ def test_a_connection_that_stalls_once_is_used_again(
 # ----- cuts and damage
 
 
-@pytest.mark.parametrize("cuts", [1, 2])
-def test_a_broken_transfer_is_retried_once(
+@pytest.mark.parametrize("cuts", [1, 2, 3])
+def test_a_broken_transfer_is_retried_twice(
     cuts: int,
     host: PeerHost,
     own: PeerHost,
@@ -262,8 +262,8 @@ def test_a_broken_transfer_is_retried_once(
     with closing(Proxy(host.address, lambda: limits.pop() if limits else None)) as proxy:
         link = open_link(own, member(1, proxy.address, own.address))
         [answer] = link.fetch([FIRST], PATIENT)
-        assert proxy.connections == 2
-    if cuts == 1:
+        assert proxy.connections == min(cuts + 1, 3)
+    if cuts < 3:
         np.testing.assert_array_equal(answer["w"], large["w"])
     else:
         assert answer.kind == "damaged"

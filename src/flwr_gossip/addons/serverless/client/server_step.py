@@ -79,7 +79,7 @@ class ServerStep:
             without=_missing_slots(mixed)
         ):
             state = self.optimizer.step_model(source_round, weights, state, self.roles)
-            findings = self._made_negative(state[START])
+            findings = self._made_negative(weights, state[START])
             self._mean = main if self.pack_mean and source_round == round else None
         return replace(
             mixed,
@@ -141,10 +141,10 @@ class ServerStep:
         private = self.fetcher.private_arrays_of(slot, latest[0], mixed.model, holder=latest[1])
         return split(private, self.optimizer.own)[1]
 
-    def _made_negative(self, weights: Model) -> Findings:
+    def _made_negative(self, mean: Model, stepped: Model) -> Findings:
         """Name the arrays that may be variances and have become negative, as with Flower's step."""
-        variances = (name for name in weights if self.roles.is_positive(name, weights[name]))
-        return frozenset(("made negative", n) for n in variances if weights[n].min(initial=0) < 0)
+        variances = (name for name in mean if self.roles.is_positive(name, mean[name]))
+        return frozenset(("made negative", n) for n in variances if stepped[n].min(initial=0) < 0)
 
 
 def _missing_slots(mixed: Mixed) -> set[int]:
