@@ -56,7 +56,7 @@ def paced(train):
     return call
 
 
-# Whenever a site first trains, torch's lazy imports belong to the start.
+# Warm up, or torch's lazy imports would count for the round in which a site first trains.
 train(model_with(ResNet18().state_dict()), [(torch.zeros(1, 28, 28), torch.zeros(1).long())], 0.1)
 train = paced(train)
 """

@@ -17,10 +17,11 @@ retries, which is our own and has had no outside review. An attempt has these st
 So a sum is readable once all members have sent their tokens, and all but one their openers. The
 death of one member never loses it. The masks of the pairs are never revealed.
 
-**Shortcuts.** A mean takes two sums, which have seven steps together. In a survey without a body,
-the token travels with the parts, and the release has the masked total instead of the acks' promise
-that all have it. The second sum begins with the survey's last hellos (:meth:`Member.follow`). Its
-label gives it another context, so like a retry, it shares no key with the survey.
+**Shortcuts.** A mean takes two sums: a survey, and the sum of the updates. The second begins with
+the survey's last hellos (:meth:`Member.follow`). Its label gives it another context, so like a
+retry, it shares no key with the survey. A survey without a body also skips the acks: the token
+travels with the parts, and the release has the masked total for members that lack a part. That
+leaves seven steps, or nine with int4, whose survey has a body.
 
 **The rule for retries.** A member that has released joins no further attempt. Any other one does,
 with members of its last roster only. That attempt needs three or more members, so two honest ones
@@ -38,8 +39,8 @@ mask. The first roster is a majority of the members that have not declined, and 
 many or three, so a member that is cut off never takes its own input for the sum. A network that
 splits during a sum may thus give two results, which have no input in common. A member that restarts
 has forgotten what it has sent, and must decline. Like the rule above, this has had no outside
-review. The survey is exempt: two of them show only a member's rough bounds, with
-int4 those of each block.
+review. The survey is exempt: two of them show only a member's rough bounds, with int4 those of each
+block.
 
 **Differences from the paper.** The primitives are X25519, HKDF and AES-256-CTR from
 ``cryptography``.

@@ -81,7 +81,7 @@ class SealedSum(NamedTuple):
     def mean(self, key: str, start: Model, update_bits: int, roles: Roles) -> Model:
         """Return the mean of the arrays in ``start``; raises ``WireError`` or ``ModelError``.
 
-        A writable total is unmasked in place.
+        ``key`` is "" for an open sum. A writable total is unmasked in place.
         """
         header, private = self.header, bytes.fromhex(key)
         try:

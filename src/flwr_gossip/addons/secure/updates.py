@@ -29,7 +29,7 @@ directly.
 
 The measured step holds only with all members, so a sum that loses one is not rounded.
 
-The coding of an array does not depend on the other arrays, so any part of a model can be summed.
+Each array has a coding of its own, so any part of a model can be summed.
 """
 
 from __future__ import annotations
